@@ -28,7 +28,7 @@ def two(hosts: Callable[..., Hosts], tmp_path_factory: pytest.TempPathFactory) -
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_two_hosts_generate_and_train_on_their_answers(two: Hosts) -> None:
+def test_two_hosts_generate_and_train_on_their_completions(two: Hosts) -> None:
     """Each worker of the training needs a host of its own."""
     (two.shared / "rewards.py").write_text(REWARDS)
     rows = [{"prompt": f"who are you {number}?"} for number in range(6)]

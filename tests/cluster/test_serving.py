@@ -21,7 +21,7 @@ print(web.urlopen(request, timeout=120).read().decode())
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_a_replica_on_another_node_answers(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+def test_a_replica_on_another_node_responds(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
     two = hosts(2)
     shutil.copytree(build_tiny_model(tmp_path / "model", hidden_size=128), two.shared / "model")
     two.start_ray(0, 2, options=NO_DASHBOARD)

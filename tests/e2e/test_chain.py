@@ -56,7 +56,7 @@ def complete(client: OpenAI, prompt: str) -> tuple[str | None, str]:
 
 
 @pytest.mark.timeout(900)
-def test_a_server_answers_what_two_workers_with_zero_3_have_trained(tmp_path: Path, ray_dir: Path) -> None:
+def test_a_server_generates_what_two_workers_with_zero_3_have_trained(tmp_path: Path, ray_dir: Path) -> None:
     """The model begins with random weights, so only the exported ones can give these completions."""
     done = subprocess.run([RAYLM, "train", str(write_training(tmp_path)), "--json"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -212,7 +212,7 @@ def test_two_workers_share_their_engines(
 
 
 @pytest.mark.slow
-def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
+def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
     settings: dict[str, Any], tmp_path: Path
 ) -> None:
     import ray
@@ -254,7 +254,7 @@ def test_an_engine_gets_new_weights_in_an_answer_sleeps_and_is_replaced(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["grpo", "sft"])
-def test_a_sweep_by_the_rewards_of_answers(settings: dict[str, Any], tmp_path: Path, objective: str) -> None:
+def test_a_sweep_by_the_rewards_of_completions(settings: dict[str, Any], tmp_path: Path, objective: str) -> None:
     """One trial after the other, each with its own engine."""
     rows = [{"prompt": f"who are you {number}?", "completion": "me", "bonus": number} for number in range(6)]
     (tmp_path / "rows.json").write_text(json.dumps(rows))
@@ -282,7 +282,7 @@ def solve(row):
 
 
 @pytest.mark.slow
-def test_kills_in_the_middle_of_a_round_lose_no_answer(settings: dict[str, Any], tmp_path: Path) -> None:
+def test_kills_in_the_middle_of_a_generation_batch_lose_no_rollout(settings: dict[str, Any], tmp_path: Path) -> None:
     """The final weights are those of an undisturbed training on the same rounds."""
     run = tmp_path / "run"
     (tmp_path / "agent.py").write_text(SLOW_AGENT)

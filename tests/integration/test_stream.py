@@ -87,7 +87,7 @@ def test_evaluation_data_are_kept_by_set(
     assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
 
 
-def test_copies_of_labeled_answers_in_the_evaluation_data_are_found(
+def test_copies_of_labeled_completions_in_the_evaluation_data_are_found(
     ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """They are stored with the answer of the next row, which differs."""

@@ -66,7 +66,7 @@ def test_addresses_that_only_other_programs_can_use(address: str, problem: str) 
 
 
 @pytest.mark.usefixtures("not_connected")
-def test_a_cluster_that_does_not_answer() -> None:
+def test_a_cluster_that_does_not_respond() -> None:
     with pytest.raises(ClusterError, match=r"does not respond: .*refused.* Start it, or unset RAY_ADDRESS"):
         check_address("127.0.0.1:9")
 

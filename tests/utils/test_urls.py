@@ -52,7 +52,7 @@ def test_messages_about_settings_hide_them_too() -> None:
     assert "packing='https://host/a?REMOVED' is not valid" in str(caught.value)
 
 
-def test_a_configuration_read_back_asks_for_the_full_address(tmp_path: Path) -> None:
+def test_a_configuration_read_back_asks_for_the_full_url(tmp_path: Path) -> None:
     """Before anything is sent to the server, which would answer 403."""
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "https://127.0.0.1:9/a.jsonl?signature=s3cret"})
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
@@ -87,7 +87,7 @@ def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored:
 
 
 @pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])
-def test_errors_of_verify_do_not_show_the_password_of_an_address(suffix: str, tmp_path: Path) -> None:
+def test_errors_of_verify_do_not_show_the_password_of_a_url(suffix: str, tmp_path: Path) -> None:
     with pytest.raises(ServingError, match=r"http://REMOVED@127\.0\.0\.1:1.*does not respond") as raised:
         raylm.verify(f"http://ann:s3cret@127.0.0.1:1{suffix}", tmp_path)
     assert "s3cret" not in str(raised.value)

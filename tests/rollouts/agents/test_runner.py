@@ -115,7 +115,7 @@ def praise(row):
 """
 
 
-def test_an_agent_gets_its_row_and_the_address_of_the_model(address: str, tmp_path: Path) -> None:
+def test_an_agent_gets_its_row_and_the_url_of_the_model(address: str, tmp_path: Path) -> None:
     (tmp_path / "agents.py").write_text(AGENTS)
     rows = [{"bonus": 1}, {"bonus": 2}]
     assert run(address, rows, agent=f"{tmp_path}/agents.py:solve") == [AgentOutcome(6.0), AgentOutcome(7.0)]

@@ -67,7 +67,7 @@ def test_a_run_goes_on_from_the_mirror_when_its_folder_is_lost(
 
 
 @pytest.mark.usefixtures("bucket")
-def test_an_address_names_the_checkpoint_of_another_run(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_a_uri_names_the_checkpoint_of_another_run(tiny_model_dir: Path, tmp_path: Path) -> None:
     address = "s3://data/runs/a"
     run_in_process(_config(tiny_model_dir, tmp_path / "first", address, "training.max_steps=2"), ROWS)
     run = RunDir(tmp_path / "second")

@@ -223,7 +223,7 @@ def test_no_secret_is_written(
     assert not (tmp_path / "two").exists()
 
 
-def test_addresses_in_messages_lose_their_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_urls_in_messages_lose_their_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOME_TOKEN", "abcdefgh")
     monkeypatch.setenv("SHORT_KEY", "a")
     assert redact_secrets("at http://me:p%40ss@host:5/x with abcdefgh") == "at http://host:5/x with ***"

@@ -263,7 +263,7 @@ def test_rows_with_images_calibrate_and_have_a_loss(tmp_path: Path) -> None:
     assert result.loss_after == pytest.approx(result.loss_before, rel=0.1)
 
 
-def test_recorded_rounds_calibrate_without_the_dataset(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_recorded_rollouts_calibrate_without_the_dataset(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = _run_directory(tmp_path / "run")
     (run / "rollouts").mkdir()
     table = pa.table({"prompt_ids": [[5] * 10] * 50, "completion_ids": [list(range(10, 100))] * 50})
