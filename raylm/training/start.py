@@ -112,8 +112,10 @@ def start_run(
             check_device(config, on_gpu=resources.use_gpu)
             data = None
             if resolved.train_files:
-                events.write("tokenizing")
-                data = _plan_data(resolved, prepared or prepare_data(resolved, run.start))
+                if prepared is None:
+                    events.write("tokenizing")
+                    prepared = prepare_data(resolved, run.start)
+                data = _plan_data(resolved, prepared)
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
             _check_fingerprint(resolved, run, point, attempt.fingerprint)
