@@ -151,4 +151,5 @@ def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, t
         body = {"model": "m", "messages": [{"role": "user", "content": name}], "max_tokens": 2}
         httpx.post(f"{url}/v1/chat/completions", json=body, trust_env=False, timeout=60).raise_for_status()
     records = [json.loads(line) for file in traffic.iterdir() for line in file.read_text().splitlines()]
-    assert [record["request"]["messages"][0]["content"] for record in records] == ["Ann"]
+    assert [record["request"] for record in records if record.get("dropped")] == [{}]
+    assert [record["request"]["messages"][0]["content"] for record in records if record["request"]] == ["Ann"]
