@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from raylm.config.serving import ServeArgs, ServeConfig, load_serve_config
+from raylm.data.sources.records import read_lines
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
 from raylm.serving.application import _make_model_deployment, build_application
@@ -150,6 +151,6 @@ def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, t
     for name in ("Ann", "Bob"):
         body = {"model": "m", "messages": [{"role": "user", "content": name}], "max_tokens": 2}
         httpx.post(f"{url}/v1/chat/completions", json=body, trust_env=False, timeout=60).raise_for_status()
-    records = [json.loads(line) for file in traffic.iterdir() for line in file.read_text().splitlines()]
+    records = [json.loads(line) for line in read_lines(traffic)]
     assert [record["request"] for record in records if record.get("dropped")] == [{}]
     assert [record["request"]["messages"][0]["content"] for record in records if record["request"]] == ["Ann"]
