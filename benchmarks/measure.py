@@ -106,7 +106,7 @@ def stored_results() -> dict[str, dict[str, Any]]:
 
 
 def machine() -> str:
-    """Returns the processor, and the instructions on which the speed of models depends."""
+    """Returns the CPU, and the instructions on which the speed of models depends."""
     info = Path("/proc/cpuinfo")
     pairs = [line.partition(":") for line in info.read_text().splitlines()] if info.is_file() else []
     lines = {name.strip(): value.strip() for name, _, value in pairs}

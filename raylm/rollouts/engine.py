@@ -253,7 +253,7 @@ class RolloutEngine:
             if self._runner is None:
                 return await self._sample(request)
             return await self._converse(request, self._runner)
-        except Exception:
+        except Exception:  # a dead engine can cause any error; all others are raised again
             if self._engine.errored:  # Ray starts another engine, and repeats the request
                 logger.exception("the engine is lost")
                 os._exit(1)

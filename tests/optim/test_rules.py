@@ -91,7 +91,7 @@ def test_every_optimizer_matches_its_update_rule(name: str, options: dict[str, A
         for key, parameter in named:
             found = parameter.detach().numpy()
             wanted = expected[key][step]
-            if name == "muon" and parameter.ndim == 2:  # computes in bfloat16 if the processor supports it
+            if name == "muon" and parameter.ndim == 2:  # computes in bfloat16 if the CPU supports it
                 moved = np.linalg.norm(wanted - START[key])
                 assert np.linalg.norm(found - wanted) < 0.02 * moved
             else:

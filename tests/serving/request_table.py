@@ -1,6 +1,6 @@
 """Requests to which a server must respond as the bare vLLM server of the same version does. Plain data.
 
-A row is sent to both servers; the status stands in the row, and the rest of the answer is the bare server's. Greedy
+A row is sent to both servers; the row has the status, and the rest of the response is the bare server's. Greedy
 answers are compared word for word, `shape_only` ones by their keys and types. The model's context is 256 tokens.
 """
 

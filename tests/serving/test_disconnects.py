@@ -20,8 +20,8 @@ HEADERS = {"authorization": f"Bearer {KEY}"}
 
 def busy(server: Running) -> float:
     """Returns the number of requests that the engine runs or has queued."""
-    figures = server.metrics()
-    return figures["vllm:num_requests_running"] + figures["vllm:num_requests_waiting"]
+    metrics = server.metrics()
+    return metrics["vllm:num_requests_running"] + metrics["vllm:num_requests_waiting"]
 
 
 def wait_until_idle(server: Running) -> None:

@@ -72,7 +72,7 @@ class PromptEncoder:
         """
         escaped, replaced = self._escaper.replace_tokens(text)
         if text.endswith(" ") and text.strip():
-            return self._encode(f"{self._bos}{escaped}a", replaced)[:-1]  # the letter stands in for the completion
+            return self._encode(f"{self._bos}{escaped}a", replaced)[:-1]  # the letter replaces the completion
         return self._encode(self._bos + escaped, replaced)
 
     def _encode(self, text: str, replaced: list[str]) -> list[int]:

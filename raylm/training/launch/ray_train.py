@@ -371,13 +371,13 @@ def _connect_session(
     """Returns the connection of a worker to a session. config: with section `rollout`."""
     import ray
 
-    def receive(heartbeat: Callable[[str], None]) -> Any:
+    def receive(heartbeat: Callable[[str], None]) -> tuple[str, dict[str, Any]]:
         pending = channel.receive.remote(rank)
         while not ray.wait([pending], timeout=_IDLE_S)[0]:
             heartbeat("waits for a call")  # a session may pause for hours
         return ray.get(pending)
 
-    def reply(result: Any) -> None:
+    def reply(result: object) -> None:
         ray.get(channel.reply.remote(rank, result))
 
     def start_pool() -> "EnginePool":

@@ -47,7 +47,7 @@ print(before, allowed())
 """
 
 
-@pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="the processor has no AMX")
+@pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="the CPU has no AMX")
 @pytest.mark.integration
 def test_a_process_that_imports_the_patches_may_use_amx() -> None:
     done = subprocess.run([sys.executable, "-c", AMX], capture_output=True, text=True)

@@ -143,7 +143,7 @@ def test_an_evaluation_before_the_first_step_changes_no_step(
     lines = run("with")
     without = run("without", "training.eval_on_start=false")
     assert (lines[0]["step"], lines[0]["eval/loss"] > lines[-1]["eval/loss"]) == (0, True)
-    figures = [[line.get("train/loss"), line.get("eval/loss")] for line in lines[1:]]
-    assert figures == [[line.get("train/loss"), line.get("eval/loss")] for line in without]
+    losses = [[line.get("train/loss"), line.get("eval/loss")] for line in lines[1:]]
+    assert losses == [[line.get("train/loss"), line.get("eval/loss")] for line in without]
     again = run("with")  # as after a worker was lost before the first checkpoint
     assert [line["step"] for line in again] == [line["step"] for line in lines]
