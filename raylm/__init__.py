@@ -104,14 +104,17 @@ def train(
     `["training.max_steps=10"]`. callbacks: objects that run your code around training steps (docs/training.md); each
     worker gets a pickled copy. Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local
     Ray. Workers are always other processes. Raises RaylmError.
+
+    In a mapping, `data.train` and `data.eval` also accept objects: a `ray.data.Dataset`, a `datasets.Dataset`, a data
+    frame, an Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
     """
-    from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
+    from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_config(TrainConfig, config, overrides)
-    from raylm.training.run import run_training
+    loaded = load_with_objects(TrainConfig, config, overrides)
+    from raylm.training.copies import run_with_objects
 
-    return run_training(loaded, callbacks)
+    return run_with_objects(loaded, callbacks)
 
 
 def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> "ExportResult":
@@ -201,31 +204,30 @@ def plan(
 ) -> "Plan":
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
 
-    Makes the same checks as `train`. The run directory may already have results. tokens_per_second: measured speed of
-    all ranks. utilization: MFU to assume if there is no measured speed. memory_gib: memory of each rank. Raises
-    RaylmError.
+    Makes the same checks as `train`, and accepts the same objects. The run directory may already have results.
+    tokens_per_second: measured speed of all ranks. utilization: MFU to assume if there is no measured speed.
+    memory_gib: memory of each rank. Raises RaylmError.
     """
-    from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
+    from raylm.data.sources.copies import copy_temporarily, count_needed_rows
+    from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_config(TrainConfig, config, overrides)
-    from raylm.runs.run_dir import check_run_dir
-    from raylm.training.checks import check_before_start
-    from raylm.training.resolve import resolve
+    loaded = load_with_objects(TrainConfig, config, overrides)
+    from raylm.training.checks import check_planned_run
 
-    # Results of another run in the directory do not matter for a plan.
-    check_run_dir(loaded.model_copy(update={"run": loaded.run.model_copy(update={"overwrite": True})}))
-    resolved = resolve(loaded)
-    check_before_start(resolved)
-    from raylm.planning.estimate import plan_training
+    loaded.check_without_rows(check_planned_run)
+    data = loaded.config.data
+    with copy_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as copied:
+        resolved = check_planned_run(copied)
+        from raylm.planning.estimate import plan_training
 
-    return plan_training(
-        resolved.config,
-        resolved.tokenizer,
-        tokens_per_second=tokens_per_second,
-        utilization=utilization,
-        memory_gib=memory_gib,
-    )
+        return plan_training(
+            resolved.config,
+            resolved.tokenizer,
+            tokens_per_second=tokens_per_second,
+            utilization=utilization,
+            memory_gib=memory_gib,
+        )
 
 
 def sweep(
@@ -238,10 +240,11 @@ def sweep(
     """Searches for the best hyperparameters with Ray Tune: trains a model for each trial and keeps the best one.
 
     config: a YAML file, a mapping or a SweepConfig. resume: folder of a sweep to continue, instead of a configuration;
-    overrides may change its budget. retry_failed: also continues failed trials. Raises RaylmError.
+    overrides may change its budget. retry_failed: also continues failed trials. Datasets in `base` and `set` can be
+    objects, as in `train`. Raises RaylmError.
     """
-    from raylm.config.load import load_config
     from raylm.config.sweep import SweepConfig
+    from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
     if resume is not None:
@@ -254,11 +257,12 @@ def sweep(
         raise ConfigError("retry_failed", "is for a sweep that is resumed.", "Set resume too, or remove retry_failed.")
     if config is None:
         raise ConfigError("sweep", "has neither a configuration nor a folder to resume.", "Set config or resume.")
-    resolved = load_config(SweepConfig, config, overrides)
-    from raylm.tuning.run import run_sweep
+    loaded = load_with_objects(SweepConfig, config, overrides)
+    from raylm.tuning.run import copy_into_sweep, run_sweep
 
     source = str(config) if isinstance(config, str | Path) else ""
-    return run_sweep(resolved, source)
+    with copy_into_sweep(loaded, source) as copied:
+        return run_sweep(copied, source)
 
 
 def serve(
@@ -331,30 +335,40 @@ def generate(config: "str | Path | Mapping[str, Any] | GenerateConfig", override
     """Batch inference: generates completions for prompts or a dataset with vLLM, and writes them to files
     (docs/generate.md).
 
-    config: a YAML file, a mapping or a GenerateConfig. The same call resumes a killed one. The output has an error for
-    each row without a completion, and the result counts them. Raises RaylmError.
+    config: a YAML file, a mapping or a GenerateConfig. `data` accepts objects, as in `train`. The same call resumes a
+    killed one. The output has an error for each row without a completion, and the result counts them. Raises
+    RaylmError.
     """
     from raylm.config.generate import GenerateConfig
-    from raylm.config.load import load_config
+    from raylm.data.sources.copies import copy_for_results
+    from raylm.data.sources.objects import load_with_objects
 
-    resolved = load_config(GenerateConfig, config, overrides)
-    from raylm.inference.generate import run_generation
+    loaded = load_with_objects(GenerateConfig, config, overrides)
+    from raylm.inference.generate import check_generation, run_generation
 
-    return run_generation(resolved)
+    loaded.check_without_rows(check_generation)
+    settings = loaded.config
+    with copy_for_results(loaded, settings.output, max_rows=settings.max_rows, overwrite=settings.overwrite) as copied:
+        return run_generation(copied)
 
 
 def score(config: "str | Path | Mapping[str, Any] | ScoreConfig", overrides: Overrides = ()) -> "ScoreResult":
     """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
-    config: a YAML file, a mapping or a ScoreConfig. The same call resumes a killed one. Raises RaylmError.
+    config: a YAML file, a mapping or a ScoreConfig. `data` accepts objects, as in `train`. The same call resumes a
+    killed one. Raises RaylmError.
     """
-    from raylm.config.load import load_config
     from raylm.config.score import ScoreConfig
+    from raylm.data.sources.copies import copy_for_results
+    from raylm.data.sources.objects import load_with_objects
 
-    resolved = load_config(ScoreConfig, config, overrides)
-    from raylm.inference.score import run_scoring
+    loaded = load_with_objects(ScoreConfig, config, overrides)
+    from raylm.inference.score import check_scoring, run_scoring
 
-    return run_scoring(resolved)
+    loaded.check_without_rows(check_scoring)
+    settings = loaded.config
+    with copy_for_results(loaded, settings.output, max_rows=settings.max_rows, overwrite=settings.overwrite) as copied:
+        return run_scoring(copied)
 
 
 def evaluate(
@@ -362,16 +376,20 @@ def evaluate(
 ) -> "EvaluationResult":
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
-    config: a YAML file, a mapping or an EvaluateConfig. The same call resumes a killed one, and reuses results. Raises
-    RaylmError.
+    config: a YAML file, a mapping or an EvaluateConfig. `data` accepts objects, as in `train`. The same call resumes a
+    killed one, and reuses results. Raises RaylmError.
     """
     from raylm.config.evaluation import EvaluateConfig
-    from raylm.config.load import load_config
+    from raylm.data.sources.copies import copy_for_results
+    from raylm.data.sources.objects import load_with_objects
 
-    resolved = load_config(EvaluateConfig, config, overrides)
-    from raylm.evaluation.run import run_evaluation
+    loaded = load_with_objects(EvaluateConfig, config, overrides)
+    from raylm.evaluation.run import check_evaluation, run_evaluation
 
-    return run_evaluation(resolved)
+    loaded.check_without_rows(check_evaluation)
+    settings = loaded.config
+    with copy_for_results(loaded, f"{settings.output}/results", overwrite=settings.overwrite, is_shared=True) as copied:
+        return run_evaluation(copied)
 
 
 def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> "EvaluationResult":
@@ -411,15 +429,18 @@ def distill_draft(
 ) -> "DistillResult":
     """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
 
-    config: a YAML file, a mapping or a DistillDraftConfig. Raises RaylmError.
+    config: a YAML file, a mapping or a DistillDraftConfig. `data` accepts objects, as in `train`. Raises RaylmError.
     """
     from raylm.config.draft import DistillDraftConfig
-    from raylm.config.load import load_config
+    from raylm.data.sources.copies import copy_for_results
+    from raylm.data.sources.objects import load_with_objects
 
-    resolved = load_config(DistillDraftConfig, config, overrides)
-    from raylm.weights.draft_training import run_distillation
+    loaded = load_with_objects(DistillDraftConfig, config, overrides)
+    from raylm.weights.draft_training import check_distillation, locate_completions, run_distillation
 
-    return run_distillation(resolved)
+    loaded.check_without_rows(check_distillation)
+    with copy_for_results(loaded, locate_completions(loaded.config)) as copied:
+        return run_distillation(copied)
 
 
 def extend_vocabulary(
@@ -428,15 +449,18 @@ def extend_vocabulary(
     """Adds tokens to a tokenizer and to its model, and writes both to a folder. Learns tokens from a corpus if asked
     to.
 
-    config: a YAML file, a mapping or a VocabularyConfig. Raises RaylmError.
+    config: a YAML file, a mapping or a VocabularyConfig. `corpus` accepts objects, as in `train`. Raises RaylmError.
     """
-    from raylm.config.load import load_config
     from raylm.config.vocabulary import VocabularyConfig
+    from raylm.data.sources.copies import copy_temporarily
+    from raylm.data.sources.objects import load_with_objects
 
-    resolved = load_config(VocabularyConfig, config, overrides)
-    from raylm.weights.vocabulary.extend import run_extension
+    loaded = load_with_objects(VocabularyConfig, config, overrides)
+    from raylm.weights.vocabulary.extend import check_extension, run_extension
 
-    return run_extension(resolved)
+    loaded.check_without_rows(check_extension)
+    with copy_temporarily(loaded) as copied:
+        return run_extension(copied)
 
 
 def merge_adapter(

@@ -8,18 +8,20 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylm.config.load import Overrides, load_config
+from raylm.config.load import Overrides
 from raylm.config.train import TrainConfig
+from raylm.data.sources.objects import load_with_objects
 from raylm.training import replay as replay_module
 from raylm.training.callbacks import Callback
-from raylm.training.run import TrainResult, run_training
+from raylm.training.copies import run_with_objects
+from raylm.training.run import TrainResult
 
 
 def train(
     config: Path | Mapping[str, Any] | TrainConfig, overrides: Overrides = (), *, callbacks: Sequence[Callback] = ()
 ) -> TrainResult:
     """See `raylm.train`."""
-    return run_training(load_config(TrainConfig, config, overrides), callbacks, may_use_driver=True)
+    return run_with_objects(load_with_objects(TrainConfig, config, overrides), callbacks, may_use_driver=True)
 
 
 def replay(run_dir: Path, step: int, overrides: Overrides = ()) -> replay_module.Replay:

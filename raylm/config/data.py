@@ -1,12 +1,28 @@
 """The `data` section: datasets, and how their rows become packed sequences of tokens."""
 
 import datetime
+import os
 import re
+import sys
+from collections.abc import Mapping
+from difflib import get_close_matches
 from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, ValueT
+
+LAZY_TYPES = ("ray.data.Dataset", "datasets.IterableDataset")
+"""Classes of objects whose rows are computed when they are read."""
+_OBJECT_TYPES = (
+    *LAZY_TYPES,
+    "datasets.Dataset",
+    "datasets.DatasetDict",
+    "datasets.IterableDatasetDict",
+    "pandas.DataFrame",
+    "pyarrow.Table",
+)
+_DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b")
 
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
@@ -72,11 +88,59 @@ class EvalSourceConfig(SourceConfig):
         return self.name or next(filter(None, reversed(names)), "eval")
 
 
+def find_object_type(value: object) -> str | None:
+    """Returns the name of the class, such as `pandas.DataFrame`, if a value is a dataset of another library. Imports
+    nothing: a library that is not imported has made no objects."""
+    for name in _OBJECT_TYPES:
+        module, _, class_name = name.rpartition(".")
+        if isinstance(value, getattr(sys.modules.get(module), class_name, ())):
+            return name
+    return None
+
+
+def is_data_object(value: object) -> bool:
+    """Returns whether a value has the rows of a dataset itself, and not their path (data/sources/objects.py).
+
+    The first item of a list decides whether it is a list of rows or of datasets.
+    """
+    if not isinstance(value, list | tuple):
+        return find_object_type(value) is not None
+    first = value[0] if value else None
+    return isinstance(first, Mapping) and not find_object_type(first) and not _is_source(first)
+
+
+def _is_source(mapping: Mapping[str, object]) -> bool:
+    """Returns whether a mapping has the settings of a dataset, perhaps with mistakes, and is not a row."""
+    path = mapping.get("path")
+    if is_data_object(path) or (isinstance(path, str) and (_DATASET_PATH.search(path) or os.path.isdir(path))):
+        return True
+    return all(get_close_matches(str(key), EvalSourceConfig.model_fields, cutoff=0.75) for key in mapping)
+
+
+def _refuse_objects(value: ValueT) -> ValueT:
+    """Raises ValueError for an object among datasets. pydantic would take the columns of a data frame for paths."""
+    sources = value if isinstance(value, list | tuple) else [value]
+    paths = [source.get("path") for source in sources if isinstance(source, Mapping)]
+    for candidate in (value, *sources, *paths):
+        if is_data_object(candidate):
+            kind = find_object_type(candidate) or "list of rows"
+            hint = "" if find_object_type(candidate) else ". If it is a list of datasets, each needs the key `path`"
+            raise ValueError(
+                f"a configuration cannot hold a {kind}. Pass it to the Python function as an override, as in "
+                f'raylm.train(config, {{"data.train": rows}}){hint}'
+            )
+    return value
+
+
 Sources = Annotated[
-    tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
+    tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
+    BeforeValidator(wrap_in_list),
+    BeforeValidator(_refuse_objects),
 ]
 EvalSources = Annotated[
-    tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
+    tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
+    BeforeValidator(wrap_in_list),
+    BeforeValidator(_refuse_objects),
 ]
 
 

@@ -53,6 +53,8 @@ _LIKELY_ROLES = {
 }
 """Role -> pattern of the unknown role names that probably mean it."""
 
+IMAGE_PART_KEYS = ("image", "image_url", "path", "url", "value")
+"""Keys under which a content part may have its image."""
 _PART_TYPES = ("text", "image", "image_url", "reasoning", "thinking", "tool_call")
 _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role in ROLES)}
 
@@ -403,8 +405,7 @@ def _parse_content(value: JsonValue, where: str) -> _MessageContent:
 def _get_image_reference(part: Mapping[str, Any]) -> str | None:
     """Returns the reference in a content part: OpenAI's `image_url`, or `image`, `path`, `url` or `value`. None if it
     has none."""
-    keys = ("image", "image_url", "path", "url", "value")
-    return next((parse_image_reference(part[key]) for key in keys if part.get(key)), None)
+    return next((parse_image_reference(part[key]) for key in IMAGE_PART_KEYS if part.get(key)), None)
 
 
 def parse_image_reference(value: JsonValue) -> str:

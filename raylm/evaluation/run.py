@@ -130,6 +130,16 @@ class _PendingJob:
     result_log: ResultLog
 
 
+def check_evaluation(config: EvaluateConfig) -> None:
+    """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
+    load_tasks(config.tasks, config.suite, config.task_data)
+    for source in config.data:
+        list_files([source], "the setting data")
+    for model in filter(None, (config.against, config.model)):
+        if not is_server_url(model):
+            _check_local_model(config, find_exported_model(model), [])
+
+
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""

@@ -82,9 +82,17 @@ class GenerateResult:
     tokens_per_second: float | None = None
 
 
-def run_generation(config: GenerateConfig) -> GenerateResult:
-    """Generates completions for all rows of the configuration. Raises RaylmError, if possible before an engine
-    loads."""
+@dataclass(frozen=True, slots=True)
+class CheckedGeneration:
+    """A generation that has passed its checks. config: with the resolved model and adapter. folder: of the model."""
+
+    config: GenerateConfig
+    folder: str
+    files: list[SourceFile]
+
+
+def check_generation(config: GenerateConfig) -> CheckedGeneration:
+    """Makes the checks that need neither Ray nor weights. Raises RaylmError."""
     check_output(config.output)
     check_engine_keys(config.engine, RESERVED)
     files = list_files(config.data, "the setting data")
@@ -100,6 +108,16 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
     check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
+    return CheckedGeneration(config, folder, files)
+
+
+def run_generation(config: GenerateConfig) -> GenerateResult:
+    """Generates completions for all rows of the configuration. Raises RaylmError, if possible before an engine
+    loads."""
+    checked = check_generation(config)
+    config = checked.config
+    folder = checked.folder
+    files = checked.files
     file_numbers = list(range(len(files)))
     if config.prompts:
         file_numbers.insert(0, PROMPTS)

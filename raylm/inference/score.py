@@ -53,6 +53,13 @@ class ScoreResult:
     resumed: int = 0
 
 
+def check_scoring(config: ScoreConfig) -> None:
+    """Raises RaylmError for a wrong output, file or model. Reads no rows."""
+    check_output(config.output)
+    list_files(config.data, "the setting data")
+    _check_model(config.model_copy(update={"model": find_exported_model(config.model)}))
+
+
 def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
     check_output(config.output)

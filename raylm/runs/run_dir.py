@@ -21,6 +21,7 @@ from typing import Any
 from raylm.config.load import RUN_MARKER, has_former_settings, read_yaml, to_yaml
 from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
+from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
 from raylm.errors import ConfigError, RunDirError
 from raylm.models.folder import get_user_cache, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
@@ -96,6 +97,14 @@ class RunDir:
         with the same path."""
         return self.ranks / f"attempt-{self.token}"
 
+    datasets = _Path(COPIES_FOLDER)
+    """Folder with the copies of datasets that were Python objects (training/copies.py)."""
+
+    @property
+    def copies(self) -> CopyFolder:
+        """The folder `datasets`, which is in the object storage if the run has a URI."""
+        return CopyFolder(self.datasets, self.uri and join_url(self.uri, COPIES_FOLDER))
+
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""
     stuck = _Path("stuck.txt")
@@ -148,6 +157,8 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
             _delete([*links, *folders, *entry.glob(".step-*")])
         elif name in _MODEL_FOLDERS and entry.is_dir():
             _delete(list_model_files(entry))
+        elif name == COPIES_FOLDER:
+            CopyFolder(entry).delete_copies()
         else:
             _delete([entry])
         if entry.is_dir() and not entry.is_symlink() and not any(entry.iterdir()):  # a link can lead to a larger disk
@@ -270,7 +281,7 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
         path = Path(name).expanduser().resolve()
         if path.is_relative_to(run_dir.resolve()):
             first = next(iter(path.relative_to(run_dir.resolve()).parts), "rollouts")
-            if fnmatch.filter(_NAMES, first):
+            if first != COPIES_FOLDER and fnmatch.filter(_NAMES, first):  # `begin_run` keeps the copies that it reads
                 raise RunDirError(
                     str(run_dir),
                     f"contains {name}, which this run reads and would delete.",
@@ -301,7 +312,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
     with lock_file(run.path / MARKER, wait_s=wait_s):
         check_run_dir(config)  # again, because another process may have used it before the lock
         if (run.path / _DELETING).exists():
-            delete_run(run.path)
+            delete_run(run.path, keep=[COPIES_FOLDER])
         if config.checkpoint.mirror:
             check_writable(config.checkpoint.mirror)
             if not config.training.resume:
@@ -320,7 +331,9 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     """Deletes the earlier run, unless this one resumes it, and removes old requests to stop or pause. Writes
     config.yaml. Called after all checks."""
     if not config.training.resume:
-        delete_run(run.path, keep=("ranks", run.start.name))
+        delete_run(run.path, keep=("ranks", run.start.name, COPIES_FOLDER))
+    if not config.training.resume or not (run.uri or read_attempts(run.path)):  # no earlier attempt needs a copy
+        _delete_unread_copies(config, run)
     for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / PAUSE_FILE):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
@@ -328,6 +341,15 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
             target.write(file.read_bytes())
     _delete([run.start])
     write_atomically(run.path / CONFIG_FILE, to_yaml(dump_stored_settings(config)))
+
+
+def _delete_unread_copies(config: TrainConfig, run: RunDir) -> None:
+    """Deletes the copies of objects that this run does not read. Keeps all if it reads their folder or a pattern."""
+    paths = [source.path for source in (*config.data.train, *config.data.eval)]
+    folder = format_path(run.copies.uri or str(run.datasets.resolve()))
+    other_paths = [path if get_scheme(path) else str(Path(path).resolve()) for path in paths if not find_digest(path)]
+    if not any(path.startswith(folder) for path in other_paths):
+        run.copies.delete_copies(unless_named_in=" ".join(paths))
 
 
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:

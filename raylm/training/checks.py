@@ -21,6 +21,13 @@ def check_run(config: TrainConfig) -> ResolvedRun:
     return check_before_start(resolve(config))
 
 
+def check_planned_run(config: TrainConfig) -> ResolvedRun:
+    """Makes the checks of `check_run` for `raylm plan`: without a cluster, and with any results in the run
+    directory."""
+    check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
+    return check_before_start(resolve(config))
+
+
 def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
     the result of importing its environment."""

@@ -14,7 +14,13 @@ from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import check_fingerprint, find_newest_checkpoint, list_checkpoint_folders, read_meta
+from raylm.runs.checkpoints.layout import (
+    CheckpointMeta,
+    check_fingerprint,
+    find_newest_checkpoint,
+    list_checkpoint_folders,
+    read_meta,
+)
 from raylm.runs.checkpoints.mirror import check_unused, fetch_checkpoint, find_newest_in_mirror, read_mirrored_meta
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result
@@ -83,9 +89,22 @@ def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]
     if location is None:
         unsaved = _find_unsaved(run) if config.training.resume else None
         return dict(unsaved.fingerprint) if unsaved else {}
-    meta = read_mirrored_meta(location) if get_scheme(location) else read_meta(Path(location))
+    meta = _read_any_meta(location)
     fingerprints = [*(attempt.fingerprint for attempt in meta.attempts), meta.fingerprint]
     return {key: value for fingerprint in fingerprints for key, value in fingerprint.items()}
+
+
+def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:
+    """Returns the last attempt with datasets among those that `training.resume` continues, or None. Raises
+    CheckpointError."""
+    location = locate_checkpoint(config, run) or find_origin(config, run)
+    if location is None:
+        return _find_unsaved(run) if config.training.resume else None
+    return next((attempt for attempt in reversed(_read_any_meta(location).attempts) if not attempt.is_session), None)
+
+
+def _read_any_meta(location: str) -> CheckpointMeta:
+    return read_mirrored_meta(location) if get_scheme(location) else read_meta(Path(location))
 
 
 def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:

@@ -4,7 +4,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import chdir, closing, contextmanager
+from contextlib import chdir, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
+from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
+from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal
 from raylm.runs.progress import show_progress
@@ -94,6 +96,36 @@ def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
         return _run(checked, source, retry_failed=False)
 
 
+@contextmanager
+def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iterator[SweepConfig]:
+    """Yields the configuration of a new sweep with copies of its objects, which all trials read. Raises RaylmError."""
+    config = loaded.config
+    if not loaded.objects:
+        yield config
+        return
+    loaded.check_without_rows(lambda checked: outline_sweep(checked, source))
+    sweep_dir = _resolve_sweep_dir(config)
+    folder = CopyFolder(sweep_dir / COPIES_FOLDER)
+    max_rows = None
+    if config.space.keys().isdisjoint(("data.max_rows", "data.sample")):
+        settings = TrialConfigs(config, sweep_dir).base_settings
+        max_rows = count_needed_rows(settings["data.max_rows"], settings["data.sample"])
+    replaced_settings = {f"base.{key}" for key in config.set}
+    paths: dict[DataObject, str] = {}
+    try:
+        with lock_file(sweep_dir / MARKER):
+            for data_object in loaded.objects:
+                if data_object.setting not in replaced_settings:
+                    paths[data_object] = folder.copy_object(data_object, max_rows=max_rows).path
+        yield loaded.with_paths(paths)
+    finally:
+        # Other copies are from a start that was refused, or from a sweep that has ended before its first trial.
+        with suppress(RunDirError), lock_file(sweep_dir / MARKER):
+            file = sweep_dir / SWEEP_FILE
+            settings_text = file.read_text() if file.is_file() else ""
+            folder.delete_copies(unless_named_in=settings_text + repr(config))
+
+
 def _check_unused(sweep_dir: Path) -> None:
     """Raises RunDirError if the folder is not empty, unless it belongs to a sweep that ended before its first trial."""
     if not sweep_dir.exists():
@@ -122,7 +154,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
     read_journal(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
-    resumed = load_config(SweepConfig, file, overrides)
+    resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
     for name in SweepConfig.model_fields:
         if name not in (*_MAY_CHANGE, "dir") and getattr(original, name) != getattr(resumed, name):
             raise ConfigError(

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from ray.data import Dataset
     from ray.serve import Deployment
     from ray.serve._private.client import ServeControllerClient
     from ray.serve._private.deployment_info import DeploymentInfo
@@ -300,3 +301,9 @@ def _find_serve_client() -> "ServeControllerClient | None":
     from ray.serve._private.api import _get_global_client
 
     return _get_global_client(raise_if_no_controller_running=False)
+
+
+def copy_with_own_context(dataset: "Dataset") -> "Dataset":
+    """Returns a copy of a Dataset whose DataContext can be changed. Datasets that are derived with public methods share
+    the context of the original."""
+    return type(dataset).copy(dataset, _deep_copy=True)

@@ -84,24 +84,38 @@ class _Measurement:
     seconds_per_token: float
 
 
-def run_distillation(config: DistillDraftConfig) -> DistillResult:
-    """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
+def check_distillation(config: DistillDraftConfig) -> tuple[int, ...]:
+    """Makes the checks that need neither Ray nor weights. Returns the indices of the target's blocks in the draft.
+    Raises RaylmError."""
     output = Path(config.output).expanduser().resolve()
     target = resolve_model_folder(config.model)
-    work = output / _WORK
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):
         raise ModelError(str(output), "exists and is not an empty folder.", "Choose another output.")
-    model_config = ModelConfig(path=config.model)
-    layers = _choose_layers(config, load_model_config(model_config))
+    layers = _choose_layers(config, load_model_config(ModelConfig(path=config.model)))
     list_files(config.data, "the setting data")
     _make_train_config(config, "m", "d", output, max_seq_len=_MIN_SEQ_LEN)
     if not load_tokenizer(target).chat_template:
         raise ModelError(config.model, "its tokenizer has no chat template.", "Use a chat model.")
+    return layers
+
+
+def locate_completions(config: DistillDraftConfig) -> Path:
+    """Returns the file with the completions of the target model."""
+    return Path(config.output).expanduser().resolve() / _WORK / "completions.jsonl"
+
+
+def run_distillation(config: DistillDraftConfig) -> DistillResult:
+    """Creates, trains and measures a draft. Raises RaylmError, if possible before a model is loaded."""
+    layers = check_distillation(config)
+    output = Path(config.output).expanduser().resolve()
+    work = output / _WORK
+    target = resolve_model_folder(config.model)
+    model_config = ModelConfig(path=config.model)
     untrained = work / "untrained"
     num_cpus = max(os.cpu_count() or 1, config.num_replicas) + 1
     with lock_file(work / "lock"), connect_to_ray(config.cluster_address, num_cpus=num_cpus) as ray:
         parameters, target_parameters = _write_untrained(model_config, layers, untrained)
-        rows = _generate_rows(config, work)
+        rows = _generate_rows(config)
         train, held_out = split_held_out(rows, eval_rows=config.eval_rows, max_tokens=config.max_tokens)
         encoder = PromptEncoder(load_tokenizer(target), config.model)
         prompts = [encoder.encode_conversation(_make_conversation(row, row["messages"])) for row in held_out]
@@ -192,9 +206,9 @@ def _write_untrained(model_config: ModelConfig, layers: Sequence[int], target: P
     return draft.num_parameters(), model.num_parameters()
 
 
-def _generate_rows(config: DistillDraftConfig, work: Path) -> list[dict[str, Any]]:
+def _generate_rows(config: DistillDraftConfig) -> list[dict[str, Any]]:
     """Generates completions with the target model. Returns rows such as {"messages": […], "completion": …}."""
-    completions_file = work / "completions.jsonl"
+    completions_file = locate_completions(config)
     generation = GenerateConfig(
         model=config.model,
         data=config.data,

@@ -283,10 +283,10 @@ def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
     removed."""
     try:
         text = json.dumps(
-            {key: _drop_nulls(value) for key, value in row.items()},
+            {key: drop_nulls(value) for key, value in row.items()},
             ensure_ascii=False,
             allow_nan=False,
-            default=_encode_image_bytes,
+            default=encode_image_bytes,
         )
     except (TypeError, ValueError) as error:
         return RawRow(index, 0, None, f"contains a value that JSON does not support: {error}.")
@@ -295,7 +295,7 @@ def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
     return RawRow(index, 0, text)
 
 
-def _encode_image_bytes(value: object) -> str:
+def encode_image_bytes(value: object) -> str:
     """Returns the content of an image in a column as text. Raises TypeError for other values."""
     if isinstance(value, bytes):
         return f"data:;base64,{base64.b64encode(value).decode()}"
@@ -306,11 +306,12 @@ def _describe_long_row() -> str:
     return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
 
 
-def _drop_nulls(value: JsonValue) -> JsonValue:
+def drop_nulls(value: JsonValue) -> JsonValue:
+    """Returns the value of a column without the nulls that a struct has for the keys that a row lacks."""
     if isinstance(value, dict):
-        return {key: _drop_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
+        return {key: drop_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
     if isinstance(value, list):
-        return [_drop_nulls(inner) for inner in value]
+        return [drop_nulls(inner) for inner in value]
     return value
 
 

@@ -16,6 +16,7 @@ from typing import Any
 from raylm.config.base import flatten_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
+from raylm.data.sources.copies import find_digest
 from raylm.models.folder import locate_model, sign_card
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
@@ -65,7 +66,8 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
 def _describe_dataset(dataset: DatasetRecord) -> str:
     rows = "read in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
     version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
-    return f"- {hide_folders(dataset.path)}: {rows}, {version}"
+    origin = " (the copy of a Python object)" if find_digest(dataset.path) else ""
+    return f"- {hide_folders(dataset.path)}{origin}: {rows}, {version}"
 
 
 def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:

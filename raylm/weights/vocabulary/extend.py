@@ -40,15 +40,20 @@ class VocabularyResult:
     vocab_size: int
 
 
+def check_extension(config: VocabularyConfig) -> int:
+    """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
+    check_output_folder(Path(config.output).expanduser())
+    list_files(config.corpus, "the setting corpus")
+    return read_vocab_size(config.base_model_config)
+
+
 def run_extension(config: VocabularyConfig) -> VocabularyResult:
     """Extends a tokenizer and its model and writes both. Loads the weights last, after all checks.
 
     Raises RaylmError.
     """
     output = Path(config.output).expanduser()
-    check_output_folder(output)
-    list_files(config.corpus, "the setting corpus")
-    old_vocab_size = read_vocab_size(config.base_model_config)
+    old_vocab_size = check_extension(config)
     folder = resolve_model_folder(config.model, config.revision)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:

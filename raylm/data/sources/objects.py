@@ -1,0 +1,182 @@
+"""Loads a configuration in which datasets are Python objects, such as a `ray.data.Dataset` or a list of rows.
+
+A configuration is frozen, written to files and sent to workers, so it cannot hold an object. It gets a placeholder as
+the path, and is validated before any row is read. Then the object is written to a file (copies.py), whose path replaces
+the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
+"""
+
+import re
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Generic
+
+from pydantic import BaseModel
+
+from raylm.config.base import BaseConfig
+from raylm.config.data import LAZY_TYPES, EvalSourceConfig, SourceConfig, find_object_type, is_data_object
+from raylm.config.load import ConfigT, Overrides, find_field, find_section_class, load_config
+from raylm.config.sweep import SweepConfig
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DataObject:
+    """A dataset that is a Python object.
+
+    setting: its dotted key, such as `data.train`.
+    index: its position among the datasets of this setting.
+    value: the object.
+    columns: the `columns` of the dataset.
+    """
+
+    setting: str
+    index: int
+    value: Any
+    columns: Mapping[str, Any]
+
+    @property
+    def where(self) -> str:
+        """Setting and position, for messages: `data.train.0`."""
+        return f"{self.setting}.{self.index}"
+
+    @property
+    def name(self) -> str:
+        """Short name for its copy and its metrics: `train-0`."""
+        return f"{self.setting.rpartition('.')[2]}-{self.index}"
+
+    @property
+    def placeholder(self) -> str:
+        """Its path in the configuration until it has a copy."""
+        return f"<{self.where}>"
+
+    @property
+    def is_lazy(self) -> bool:
+        """Whether its rows are computed when they are read, so that they may differ each time."""
+        return find_object_type(self.value) in LAZY_TYPES
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedConfig(Generic[ConfigT]):
+    """A valid configuration with placeholders, and the objects that they stand for."""
+
+    config: ConfigT
+    objects: tuple[DataObject, ...]
+
+    def with_paths(self, paths: Mapping[DataObject, str]) -> ConfigT:
+        """Returns the configuration with these paths in place of the placeholders."""
+        by_placeholder = {data_object.placeholder: path for data_object, path in paths.items()}
+        config: ConfigT = _replace_texts(self.config, by_placeholder)
+        return config
+
+    def check_without_rows(self, check: Callable[[ConfigT], object]) -> None:
+        """Runs the checks of a command with an empty file for each object, because copying one may take hours. Does
+        nothing if there are no objects: the command makes the same checks when it starts."""
+        if not self.objects:
+            return
+        with tempfile.TemporaryDirectory(prefix="raylm-check-") as folder:
+            paths = {data_object: f"{folder}/{data_object.where}.jsonl" for data_object in self.objects}
+            for path in paths.values():
+                Path(path).touch()
+            check(self.with_paths(paths))
+
+
+def load_with_objects(
+    config_class: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
+) -> LoadedConfig[ConfigT]:
+    """Loads a configuration as `load_config` does, but accepts objects as datasets. Reads none of their rows, and does
+    not change the arguments. Raises ConfigError."""
+    finder = _ObjectFinder(config_class)
+    if isinstance(source, Mapping):
+        source = finder.replace_objects(source)
+    if isinstance(overrides, Mapping):
+        overrides = finder.replace_objects(overrides)
+    config = load_config(config_class, source, overrides)
+    # An override may have replaced an object of the configuration.
+    objects = tuple(item for item in finder.objects.values() if item.placeholder in repr(config))
+    return LoadedConfig(config, objects)
+
+
+class _ObjectFinder:
+    """Collects the objects in the settings of a command."""
+
+    def __init__(self, config_class: type[BaseConfig]) -> None:
+        self._config_class = config_class
+        self.objects: dict[str, DataObject] = {}
+        """Placeholder -> the last object that has got it."""
+
+    def replace_objects(self, settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+        """Returns nested or dotted settings with placeholders for their objects."""
+        replaced = dict(settings)
+        for name, value in settings.items():
+            key = f"{prefix}{name}"
+            if re.match(r"space\.data\.(train|eval)\b", key) and _contains_object(value):
+                remedy = "Pass one object in `base` or `set`, or write the datasets to files and list their paths."
+                raise ConfigError(key, "a search space cannot have objects as datasets.", remedy)
+            if source_class := self._find_source_class(key):
+                replaced[name] = self._replace_in_sources(key, value, source_class)
+            elif isinstance(value, Mapping):
+                replaced[name] = self.replace_objects(value, f"{key}.")
+        return replaced
+
+    def _find_source_class(self, key: str) -> type[SourceConfig] | None:
+        """Returns the class of the datasets of a setting, or None if it is another setting."""
+        if self._config_class is SweepConfig:
+            training_key = re.fullmatch(r"(?:base|set)\.(.+)", key)
+            field = find_field(TrainConfig, training_key[1]) if training_key else None
+        else:
+            field = find_field(self._config_class, key)
+        section_class = find_section_class(field.annotation) if field else None
+        return section_class if section_class and issubclass(section_class, SourceConfig) else None
+
+    def _replace_in_sources(self, setting: str, value: object, source_class: type[SourceConfig]) -> object:
+        if isinstance(value, list | tuple) and not is_data_object(value):
+            return [self._replace_in_source(setting, index, item, source_class) for index, item in enumerate(value)]
+        return self._replace_in_source(setting, 0, value, source_class)
+
+    def _replace_in_source(self, setting: str, index: int, source: object, source_class: type[SourceConfig]) -> object:
+        section: dict[str, Any] = {"path": source}
+        if isinstance(source, Mapping) and not is_data_object(source):
+            section = dict(source)
+        value = section.get("path")
+        # Below `path`, a list of mappings is never a list of datasets.
+        is_rows = isinstance(value, list | tuple) and all(isinstance(row, Mapping) for row in value[:1])
+        if not (is_rows or is_data_object(value)):
+            return source
+        data_object = DataObject(setting, index, value, section.get("columns", {}))
+        if isinstance(value, Mapping):  # a DatasetDict
+            remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
+            raise ConfigError(data_object.where, f"has the splits {', '.join(map(str, value))}.", remedy)
+        self.objects[data_object.placeholder] = data_object
+        section["path"] = data_object.placeholder
+        if source_class is EvalSourceConfig and not section.get("name"):
+            section["name"] = data_object.name
+        return section
+
+
+def _contains_object(dimension: object) -> bool:
+    """Returns whether a part of a search space has an object. A list of mappings with `choice` has alternatives."""
+    if find_object_type(dimension):
+        return True
+    if isinstance(dimension, Mapping):
+        return any(map(_contains_object, dimension.values()))
+    if not isinstance(dimension, list | tuple):
+        return False
+    is_rows = is_data_object(dimension) and "choice" not in dimension[0]
+    return is_rows or any(map(_contains_object, dimension))
+
+
+def _replace_texts(value: Any, replacements: Mapping[str, str]) -> Any:
+    """Returns a section, or one of its values, with other strings in place of some."""
+    if isinstance(value, str):
+        return replacements.get(value, value)
+    if isinstance(value, list | tuple):
+        return type(value)(_replace_texts(item, replacements) for item in value)
+    if isinstance(value, dict):
+        return {key: _replace_texts(item, replacements) for key, item in value.items()}
+    if isinstance(value, BaseModel):
+        fields = {name: _replace_texts(getattr(value, name), replacements) for name in value.model_fields_set}
+        return value.model_copy(update=fields)
+    return value

@@ -1,0 +1,84 @@
+"""Copies of objects are complete or absent, and stored results are reused only for the same rows."""
+
+import json
+import resource
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import datasets
+import pytest
+
+from raylm.config.generate import GenerateConfig
+from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows
+from raylm.data.sources.files import fingerprint_file
+from raylm.data.sources.objects import DataObject, load_with_objects
+from raylm.errors import DataError
+
+
+def stream(texts: Iterable[str]) -> Any:
+    return datasets.Dataset.from_dict({"text": list(texts)}).to_iterable_dataset()
+
+
+def call(output: Path, data: Any, *, is_interrupted: bool = False, **options: Any) -> Path:
+    """Returns the copy that a command would read."""
+    loaded = load_with_objects(GenerateConfig, {"model": "m", "data": data})
+    with suppress(KeyboardInterrupt), copy_for_results(loaded, output, **options) as config:
+        if is_interrupted:
+            raise KeyboardInterrupt
+    return Path(config.data[0].path)
+
+
+def read_texts(path: Path) -> str:
+    return "".join(json.loads(line)["text"] for line in path.read_text().splitlines())
+
+
+def test_an_error_of_the_users_function_leaves_no_file(tmp_path: Path) -> None:
+    rows = stream("ab").map(lambda row: {"number": 1 / "ba".index(row["text"])})
+    with pytest.raises(DataError, match=r"data\.0: cannot be read: division by zero") as raised:
+        CopyFolder(tmp_path).copy_object(DataObject("data", 0, rows, {}))
+    assert isinstance(raised.value.__cause__, ZeroDivisionError)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_full_disk_leaves_no_file(tmp_path: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, limits[1]))
+    try:
+        with pytest.raises(DataError, match="cannot be written: File too large"):
+            CopyFolder(tmp_path).copy_object(DataObject("data", 0, [{"text": "a" * 2**21}], {}))
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert not list(tmp_path.iterdir())
+
+
+def test_equal_rows_keep_their_file_and_other_rows_replace_it_only_after_success(tmp_path: Path) -> None:
+    output = tmp_path / "out.jsonl"
+    first = call(output, stream("abc"))
+    fingerprint = fingerprint_file(str(first))
+    refused = call(output, stream("abd"), is_interrupted=True)
+    assert refused != first
+    assert call(output, stream("abc")) == first
+    assert fingerprint_file(str(first)) == fingerprint
+    assert list(first.parent.iterdir()) == [first]
+    first.write_text(first.read_text().replace("a", "x"))
+    assert read_texts(call(output, stream("abc"))) == "abc"
+    call(output, stream("abd"), is_shared=True)
+    assert first.exists()
+
+
+def test_only_an_interrupted_call_continues_with_the_earlier_order(tmp_path: Path) -> None:
+    output = tmp_path / "out.jsonl"
+    call(output, stream("abc"), is_interrupted=True)
+    assert read_texts(call(output, stream("abd"), is_interrupted=True)) == "abd"
+    assert read_texts(call(output, stream("cab"))) == "abc"
+    assert read_texts(call(output, stream("cab"), is_interrupted=True)) == "cab"
+    assert read_texts(call(output, [{"text": text} for text in "bca"], is_interrupted=True)) == "bca"
+    assert read_texts(call(output, stream("cba"), overwrite=True)) == "cba"
+
+
+def test_the_limit_leaves_room_for_the_sample() -> None:
+    assert count_needed_rows(None, 0.5) is None
+    assert count_needed_rows(10, 1.0) == 10
+    assert count_needed_rows(10, 0.5) == 240

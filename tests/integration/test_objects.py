@@ -1,0 +1,150 @@
+"""Datasets that are Python objects, on a Ray cluster."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import datasets
+import numpy as np
+import pandas as pd
+import pytest
+
+import raylm
+from raylm.data.sources.object_rows import encode_object
+from raylm.data.sources.objects import DataObject
+from raylm.errors import CheckpointError, DataError, RunDirError
+from raylm.runs.metrics import read_metrics
+from tests import in_driver
+from tests.conftest import PAIRS
+from tests.inference.test_score import reward_model  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")
+
+ROWS = [{"prompt": question, "response": answer} for question, answer in PAIRS]
+TRAINING = {
+    "data.max_seq_len": 64,
+    "training": {"max_steps": 4, "global_batch_size": 4, "precision": "fp32"},
+    "optimizer.learning_rate": 1e-2,
+    "metrics": {"report_to": [], "log_interval_steps": 1},
+    "cluster.cpus_per_worker": 1,
+}
+
+
+def read_lines(path: Path | str) -> list[Any]:
+    return [json.loads(line) for line in Path(path).read_text().splitlines()]
+
+
+def read_losses(run_dir: Path) -> dict[int, float]:
+    return {line["step"]: line["train/loss"] for line in read_metrics(run_dir) if "train/loss" in line}
+
+
+def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model_dir: Path, tmp_path: Path) -> None:
+    import ray.data
+
+    calls = tmp_path / "calls"
+
+    def record(row: dict[str, Any]) -> dict[str, Any]:
+        with calls.open("a") as file:
+            file.write(".")
+        return row
+
+    shuffled = ray.data.from_items(ROWS[:30], override_num_blocks=3).map(record).random_shuffle()
+    others = datasets.Dataset.from_list(ROWS).select(range(39, 29, -1)).rename_column("prompt", "ask")
+    run = tmp_path / "run"
+    settings = {
+        **TRAINING,
+        "model.path": str(tiny_model_dir),
+        "data.train": [shuffled, {"path": others, "weight": 2, "columns": {"prompt": "ask"}}],
+        "data.eval": [ROWS[:3], pd.DataFrame(ROWS[3:6])],
+        "checkpoint": {"interval_steps": 2, "keep_last": 2},
+        "run.dir": str(run),
+    }
+    result = raylm.train(settings)
+    assert {"eval/eval-0/loss", "eval/eval-1/loss"} <= result.metrics.keys()
+    assert "(the copy of a Python object): 30 rows" in (run / "export" / "README.md").read_text()
+    assert not shuffled.context.execution_options.preserve_order
+    assert shuffled.name is None
+    losses = read_losses(run)
+
+    (copy,) = run.glob("datasets/train-0-*")
+    assert read_lines(copy) != ROWS[:30]
+    assert sorted(read_lines(copy), key=ROWS.index) == ROWS[:30]
+    for explained in raylm.explain(run, step=3):
+        name, _, line = explained.row.rpartition(":")
+        prompts = [row["prompt"] for row in read_lines(copy)] if "train-0" in name else others["ask"]
+        assert f"user\n{prompts[int(line) - 1]}<|im_end|>" in explained.text
+
+    branch = tmp_path / "branch"
+    in_driver.train(settings, {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")})
+    assert (branch / "datasets" / copy.name).read_bytes() == copy.read_bytes()
+    assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
+    shutil.rmtree(run / "checkpoints/step-00000004")
+    with pytest.raises(CheckpointError, match=r"data\.eval\.0: has other rows"):
+        in_driver.train(settings, {"training.resume": "auto", "data.eval": ROWS[1:4]})
+    in_driver.train(settings, {"training.resume": "auto"})
+    assert read_losses(run) == pytest.approx(losses)
+    assert len(calls.read_text()) == 30
+    assert in_driver.replay(run, 3).is_same
+
+
+@pytest.mark.slow
+def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
+    import ray.data
+
+    def convert(dataset: Any, max_rows: int | None = None) -> list[Any]:
+        chunks = encode_object(DataObject("data", 0, dataset, {}), max_rows=max_rows)
+        return [json.loads(line) for line in b"".join(chunks).splitlines()]
+
+    numbers = ray.data.range(400, override_num_blocks=20)
+    assert convert(numbers, 333) == [{"id": number} for number in range(333)]
+    tensors = ray.data.range_tensor(2, shape=(1, 2))
+    for dataset in (tensors, tensors.map_batches(lambda frame: frame, batch_format="pandas", batch_size=1)):
+        assert convert(dataset) == [{"data": [[0, 0]]}, {"data": [[1, 1]]}]
+    frame = pd.DataFrame({"text": ["a", None], "ids": [np.arange(1), np.arange(2)]})
+    assert convert(ray.data.from_pandas(frame)) == [{"text": "a", "ids": [0]}, {"text": None, "ids": [0, 1]}]
+    assert convert(ray.data.range(1).map(lambda row: {"file": Path("a")})) == [{"file": "a"}]
+    with pytest.raises(DataError, match=r"data\.0: row 251: column 'score'"):
+        convert(numbers.map(lambda row: {"score": np.inf if row["id"] == 250 else 0.0}))
+    with pytest.raises(DataError, match=r"data\.0: cannot be read: .*No such file"):
+        convert(numbers.map(lambda row: {"size": os.path.getsize("/no/such/file")}))
+    with pytest.raises(DataError, match=r"data\.0: has no rows"):
+        convert(numbers.filter(lambda row: False))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["generate", "score", "evaluate"])
+def test_results_are_reused_only_for_equal_rows(command: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    import ray.data
+
+    model = request.getfixturevalue("reward_model" if command == "score" else "served_model_dir")
+    options = {"generate": {"max_tokens": 2, "dtype": "float32"}, "score": {}, "evaluate": {"sample_completions": 0}}
+    output = tmp_path / "out.jsonl"
+    settings = {"model": str(model), "output": str(output), **options[command]}
+    function = getattr(raylm, command)
+    function(settings, {"data": ray.data.from_items(ROWS[:5])})
+    file = output / "tiny-llama" / "data-0.jsonl" if command == "evaluate" else output
+    assert len(read_lines(file)) == 5
+    written = file.stat().st_mtime_ns
+    with pytest.raises(RunDirError, match="has results of a different run"):
+        function(settings, {"data": ROWS[1:6]})
+    function(settings, {"data": pd.DataFrame(ROWS[:5])})
+    assert file.stat().st_mtime_ns == written
+
+
+@pytest.mark.slow
+def test_a_sweep_copies_its_objects_once_and_resumes_without_them(tiny_model_dir: Path, tmp_path: Path) -> None:
+    import ray.data
+
+    settings = {
+        "base": {**TRAINING, "model.path": str(tiny_model_dir), "data": {"train": ROWS[:1], "eval": ROWS[:4]}},
+        "space": {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}},
+        "budget.trials": 1,
+        "export_best": False,
+        "dir": str(tmp_path),
+    }
+    raylm.sweep(settings, {"set.data.train": ray.data.from_items(ROWS).random_shuffle()})
+    raylm.sweep(resume=tmp_path, overrides=["budget.trials=2"])
+    assert [len(read_lines(copy)) for copy in sorted(tmp_path.glob("datasets/*"))] == [4, 40]
+    assert [len(read_losses(trial)) for trial in tmp_path.glob("trials/*")] == [4, 4]

@@ -1,0 +1,138 @@
+"""The copies of objects in a run directory, through refused starts, overwriting and resuming."""
+
+import json
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import datasets
+import pytest
+
+import raylm
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.sources.objects import load_with_objects
+from raylm.data.sources.readers import read_rows
+from raylm.errors import CheckpointError, DataError, RunDirError
+from raylm.runs.attempts import Attempt, append_attempt
+from raylm.runs.run_dir import MARKER, begin_run, delete_run, dump_stored_settings, open_run_dir
+from raylm.training.copies import copy_into_run
+from raylm.training.resolve import make_paths_absolute
+from raylm.utils.locks import lock_file
+
+RESUME = {"training.resume": "auto"}
+OVERWRITE = {"run.overwrite": True}
+
+
+def rows(texts: Iterable[str]) -> list[dict[str, str]]:
+    return [{"text": text} for text in texts]
+
+
+def stream(texts: Iterable[str]) -> Any:
+    return datasets.Dataset.from_list(rows(texts)).to_iterable_dataset()
+
+
+def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bool = False) -> str:
+    """Leaves the files of a run that has taken a step, and returns the texts that it has read."""
+    settings = {"model.path": "m", "data.train": data, "run.dir": str(run_dir)}
+    with copy_into_run(load_with_objects(TrainConfig, settings, overrides)) as copied:
+        config = make_paths_absolute(copied)
+        with open_run_dir(config) as run:
+            if is_refused:
+                raise DataError("a row", "is bad.")
+            begin_run(config, run)
+            append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}))
+            (run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
+    return "".join(json.loads(row.text or "")["text"] for row in read_rows(config.data.train[0].path))
+
+
+def list_copies(run_dir: Path) -> list[Path]:
+    return sorted((run_dir / "datasets").iterdir())
+
+
+def test_a_refused_start_leaves_the_copy_and_overwriting_replaces_it(tmp_path: Path) -> None:
+    start(tmp_path, rows("ab"))
+    (first,) = list_copies(tmp_path)
+    with pytest.raises(RunDirError, match="contains another run"):
+        start(tmp_path, rows("cd"))
+    with lock_file(tmp_path / MARKER), pytest.raises(RunDirError, match="is in use"):
+        start(tmp_path, rows("cd"), OVERWRITE)
+    for texts in ("ab", "cd"):
+        with pytest.raises(DataError, match="is bad"):
+            start(tmp_path, rows(texts), OVERWRITE, is_refused=True)
+    assert list_copies(tmp_path) == [first]
+    assert start(tmp_path, rows("cd"), OVERWRITE) == "cd"
+    (second,) = list_copies(tmp_path)
+    assert second != first
+
+
+def test_overwriting_keeps_what_the_run_reads_and_the_files_of_the_user(tmp_path: Path) -> None:
+    start(tmp_path, rows("ab"), {"data.eval": rows("c")})
+    path = load_config(TrainConfig, tmp_path / "config.yaml").data.train[0].path
+    (tmp_path / ".raylm-deleting").touch()  # as after a kill while a run was replaced
+    assert start(tmp_path, path, OVERWRITE) == "ab"
+    assert list_copies(tmp_path) == [Path(path)]
+    own = tmp_path / "datasets" / "train-0.jsonl"
+    own.write_text('{"text": "mine"}')
+    start(tmp_path, str(own), OVERWRITE | {"data.eval": str(tmp_path / "datasets" / "*.jsonl")})
+    assert Path(path).exists()
+    killed = tmp_path / "datasets" / ".copying.1"
+    killed.mkdir()
+    (killed / "lock").touch()
+    delete_run(tmp_path)
+    assert list_copies(tmp_path) == [own]
+
+
+def test_other_rows_in_memory_stop_a_resume(tmp_path: Path) -> None:
+    start(tmp_path, rows("ab"))
+    copies = list_copies(tmp_path)
+    with pytest.raises(CheckpointError, match=rf"data.train.0: has other rows.* whose copy is {copies[0]}"):
+        start(tmp_path, rows("ba"), RESUME)
+    assert start(tmp_path, rows("ab"), RESUME) == "ab"
+    assert list_copies(tmp_path) == copies
+
+
+def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "raylm")
+    limited = RESUME | {"data.max_rows": 2}
+    assert start(tmp_path / "run", stream("abc"), limited) == "ab"
+    moved = (tmp_path / "run").rename(tmp_path / "moved")
+    assert start(moved, stream("cba"), limited) == "ab"
+    assert "data.train.0 is not executed again" in caplog.text
+    with pytest.raises(CheckpointError, match=r"was copied with data\.max_rows=2"):
+        start(moved, stream("abc"), RESUME)
+    shutil.rmtree(moved / "datasets")
+    with pytest.raises(CheckpointError, match="has other rows"):
+        start(moved, stream("cba"), limited)
+    assert start(moved, stream("abc"), limited) == "ab"
+
+
+def test_the_copy_of_a_run_in_object_storage_is_there(
+    bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    storage = {"run.storage_path": "s3://data/runs"}
+
+    def list_keys() -> list[str]:
+        return [entry.key for entry in bucket.objects.all() if entry.size]
+
+    assert start("one", stream("ab"), storage) == "ab"
+    (first,) = list_keys()
+    assert first.startswith("runs/one/datasets/train-0-")
+    with pytest.raises(DataError, match="is bad"):
+        start("one", stream("cd"), storage | OVERWRITE, is_refused=True)
+    assert list_keys() == [first]
+    assert start("one", stream("cd"), storage | OVERWRITE) == "cd"
+    (second,) = list_keys()
+    assert second != first
+
+
+def test_a_plan_reads_an_object_as_its_file(tiny_model_dir: Path, tmp_path: Path) -> None:
+    texts = rows(f"hello world {number}" for number in range(30))
+    file = tmp_path / "rows.jsonl"
+    file.write_text("".join(json.dumps(row) + "\n" for row in texts))
+    settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64, "run.dir": str(tmp_path / "run")}
+    plans = [raylm.plan(settings, {"data.train": data}, tokens_per_second=1) for data in (texts, str(file))]
+    assert plans[0].tokens == plans[1].tokens
+    assert list(tmp_path.iterdir()) == [file]
