@@ -73,7 +73,7 @@ def test_mistakes_are_not_taken_for_rows(value: Any, message: str) -> None:
 
 @pytest.mark.parametrize("value", [FRAME, ROWS, ["a.jsonl", FRAME], {"path": FRAME}])
 def test_a_config_object_refuses_objects(value: Any) -> None:
-    with pytest.raises(ValidationError, match="cannot hold a .* as an override"):
+    with pytest.raises(ValidationError, match=r"cannot hold a .* as an override"):
         DataConfig(train=value)
 
 
