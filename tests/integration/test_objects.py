@@ -107,7 +107,7 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
     assert convert(ray.data.range(1).map(lambda row: {"file": Path("a")})) == [{"file": "a"}]
     with pytest.raises(DataError, match=r"data\.0: row 251: column 'score'"):
         convert(numbers.map(lambda row: {"score": np.inf if row["id"] == 250 else 0.0}))
-    with pytest.raises(DataError, match=r"data\.0: cannot be read: .*No such file"):
+    with pytest.raises(DataError, match=r"data\.0: cannot be read: FileNotFoundError: .*No such file"):
         convert(numbers.map(lambda row: {"size": os.path.getsize("/no/such/file")}))
     with pytest.raises(DataError, match=r"data\.0: has no rows"):
         convert(numbers.filter(lambda row: False))
@@ -148,3 +148,23 @@ def test_a_sweep_copies_its_objects_once_and_resumes_without_them(tiny_model_dir
     raylm.sweep(resume=tmp_path, overrides=["budget.trials=2"])
     assert [len(read_lines(copy)) for copy in sorted(tmp_path.glob("datasets/*"))] == [4, 40]
     assert [len(read_losses(trial)) for trial in tmp_path.glob("trials/*")] == [4, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("bucket")
+def test_another_machine_resumes_with_the_copy_in_object_storage(
+    s3_server: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import ray.data
+
+    storage = f"s3://data/runs?endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
+    settings = {**TRAINING, "model.path": str(tiny_model_dir), "run": {"dir": "one", "storage_path": storage}}
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
+    in_driver.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
+    failing = ray.data.range(1).map(lambda row: 1 / 0)
+    result = in_driver.train(settings, {"data.train": failing, "training.resume": "auto", "training.max_steps": 3})
+    assert list(read_losses(Path(result.run_dir))) == [3]
+    config = Path(result.run_dir) / "config.yaml"
+    assert in_driver.train(config, ["training.resume=auto", "training.max_steps=4"]).steps == 4
+    assert raylm.explain(result.run_dir, step=4)[0].text.startswith("<|im_start|>user\nquestion")

@@ -9,6 +9,7 @@ import decimal
 import json
 import math
 import os
+import re
 import sys
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
@@ -26,7 +27,7 @@ from raylm.data.formats.renaming import IMAGE_KEYS, get_mapped_columns
 from raylm.data.schema import IMAGE_PART_KEYS, RowProblem, parse_if_json
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.readers import drop_nulls, encode_image_bytes
-from raylm.errors import DataError, last_line
+from raylm.errors import DataError, first_line
 from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import copy_with_own_context
 
@@ -64,10 +65,16 @@ def encode_object(data_object: DataObject, *, max_rows: int | None = None) -> It
     except RowProblem as problem:
         raise DataError(f"{data_object.where}: row {num_rows + 1}", problem.problem, problem.remedy) from None
     except Exception as error:  # the user's own functions may raise anything
-        reason = last_line(error).rstrip(".") or type(error).__name__
-        raise DataError(data_object.where, f"cannot be read: {reason}.") from error
+        raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
     if not num_rows:
         raise DataError(data_object.where, "has no rows.", "Check its filters, or remove it.")
+
+
+def _describe_cause(error: Exception) -> str:
+    """Returns an error in one line. The message of a Ray task has tracebacks, of which the first is the original
+    one."""
+    original = re.search(r"^[\w.]+: .+", str(error).partition('  File "')[2], re.MULTILINE)
+    return original[0] if original else f"{type(error).__name__}: {first_line(error)}"
 
 
 def _encode_on_ray(

@@ -36,7 +36,7 @@ def read_texts(path: Path) -> str:
 
 def test_an_error_of_the_users_function_leaves_no_file(tmp_path: Path) -> None:
     rows = stream("ab").map(lambda row: {"number": 1 / "ba".index(row["text"])})
-    with pytest.raises(DataError, match=r"data\.0: cannot be read: division by zero") as raised:
+    with pytest.raises(DataError, match=r"data\.0: cannot be read: ZeroDivisionError: division by zero") as raised:
         CopyFolder(tmp_path).copy_object(DataObject("data", 0, rows, {}))
     assert isinstance(raised.value.__cause__, ZeroDivisionError)
     assert not list(tmp_path.iterdir())
