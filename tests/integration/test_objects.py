@@ -110,7 +110,7 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
     with pytest.raises(DataError, match=r"data\.0: cannot be read: FileNotFoundError: .*No such file"):
         convert(numbers.map(lambda row: {"size": os.path.getsize("/no/such/file")}))
     with pytest.raises(DataError, match=r"data\.0: has no rows"):
-        convert(numbers.filter(lambda row: False))
+        convert(numbers.flat_map(lambda row: []))
 
 
 @pytest.mark.slow

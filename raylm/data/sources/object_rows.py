@@ -33,8 +33,6 @@ from raylm.utils.ray_internals import copy_with_own_context
 
 if TYPE_CHECKING:
     import datasets
-    import pandas as pd
-    import pyarrow as pa
     import ray.data
     from PIL import Image
 
@@ -85,7 +83,7 @@ def _encode_on_ray(
 
     schema = pa.schema({"lines": pa.large_binary(), "problem": pa.list_(pa.string())})
 
-    def encode_json_lines(block: "pa.Table | pd.DataFrame") -> Iterator[pa.Table]:
+    def encode_json_lines(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
         try:
             for chunk in encoder.encode_rows(_iterate_rows(block)):
                 yield pa.Table.from_pylist([{"lines": chunk}], schema)
