@@ -120,9 +120,10 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.data.batching.batch import collate
+    from raylm.data.sources.raw_tables import build_raw_table
     from raylm.data.sources.readers import RawRow
     from raylm.data.sources.resolve import SourceFile
-    from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
+    from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
     from raylm.models.load import load_model
     from raylm.objectives.base import compute_sequence_log_probs
     from raylm.objectives.build import make_objective

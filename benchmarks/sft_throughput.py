@@ -82,7 +82,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import OptimizerConfig
     from raylm.data.batching.batch import collate
-    from raylm.data.batching.sampler import plan_run
+    from raylm.data.batching.packing import plan_epoch
     from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.encoder import Encoder
     from raylm.models.load import load_model
@@ -113,16 +113,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     import numpy as np
 
     lengths = np.array([len(row.input_ids) for row in tokens], np.int32)
-    plan = plan_run(
-        lengths,
-        max_seq_len=ROW,
-        packing=True,
-        shuffle=True,
-        seed=0,
-        num_epochs=1,
-        global_batch_size=rows,
-        max_steps=steps,
-    )
+    plan = plan_epoch(lengths, max_seq_len=ROW, packing=True, shuffle=True, seed=0, epoch=0)
     module = LossModule(load_model(ModelConfig(path=folder), device, precision=precision))
     module.train()
     optimizer = OptimizerConfig(learning_rate=2e-5)
@@ -134,7 +125,7 @@ def run_raylm(folder: str, precision: str, steps: int, rows: int, ranks: int = 1
     for step in range(steps):
         batches = []
         for place in range(rank, rows, ranks):
-            members = plan.get_sequences(step, place)[1]
+            members = plan.get_sequences(step * rows + place, 1)
             batches.append(collate([tokens[m].input_ids for m in members], [tokens[m].loss_mask for m in members]))
         started = time.perf_counter()
         output = train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)

@@ -55,6 +55,10 @@ class DataError(RaylmError):
     """A dataset file or row that cannot be used."""
 
 
+class LateDataError(DataError):
+    """Data that a step needs and cannot use. All ranks raise it together, after a checkpoint of the steps before."""
+
+
 class ModelError(RaylmError):
     """A model folder, tokenizer or adapter that cannot be loaded, or does not fit the configuration."""
 

@@ -17,7 +17,7 @@ from raylm.utils.formatting import format_count, join_names
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
     from raylm.data.preview import PreviewRow
-    from raylm.data.tokenization.pipeline import TokenizerSource
+    from raylm.data.tokenization.source import TokenizerSource
 
 _CONFIG_HELP = "YAML configuration, or datasets (as data.train) with model.path=MODEL"
 
@@ -133,17 +133,27 @@ def _convert(options: Namespace) -> None:
 
 def _prepare(options: Namespace) -> None:
     import os
+    import tempfile
+    from functools import reduce
 
-    from raylm.data.tokenization.pipeline import tokenize_files
+    from raylm.data.sources.resolve import list_files
+    from raylm.data.tokenization.report import DataReport
+    from raylm.data.tokenization.window_reader import WindowReader, open_dataset
     from raylm.utils.cluster import connect_to_ray
 
     config = _load_config(options, "prepare")
     source = _locate_tokenizer(config)
     summaries: dict[str, Any] = {}
-    with connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1):
+    with (
+        connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1),
+        tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
+    ):
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
             if sources:
-                _, report = tokenize_files(sources, config.data, source, seed=config.run.seed)
+                files = list_files(sources, name)
+                dataset = open_dataset(sources, files, config.data, source, seed=config.run.seed, scratch=Path(scratch))
+                windows = WindowReader(dataset, "raylm-prepare").read_all()
+                report = reduce(DataReport.add, (window_report for _, window_report in windows))
                 report.check(name, on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
                 summaries[name] = report.summarize()
                 print(f"{name}: {report.describe()}", file=sys.stderr)
@@ -176,7 +186,7 @@ def _list_templates(options: Namespace) -> None:
 
 
 def _locate_tokenizer(config: "TrainConfig") -> "TokenizerSource":
-    from raylm.data.tokenization.pipeline import TokenizerSource
+    from raylm.data.tokenization.source import TokenizerSource
     from raylm.models.folder import resolve_model_folder
 
     model = config.model

@@ -128,13 +128,15 @@ class DataConfig(BaseConfig):
     directory."""
     max_bad_ratio: float = Field(0.2, ge=0, le=1)
     """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
-    window_tokens: int | None = Field(None, ge=1)
-    """Read the data in windows of this many tokens, such as 20_000_000, for datasets of many gigabytes. Training starts
-    after the first window; the next ones are tokenized in the meantime. Rows are shuffled within a window, and nothing
-    is cached. Default: all rows are tokenized before the first step."""
+    window_bytes: int = Field(128 * 2**20, ge=256)
+    """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
+    in several windows, each with an equal part of every dataset. The memory of a run depends on this size, and not on
+    that of the data."""
+    piece_bytes: int = Field(2 * 2**20, ge=256)
+    """Bytes of text that one task tokenizes, and that one file of the cache covers."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Keep tokenized rows for later runs: in ~/.cache/raylm/data (true), in the given folder or URI, or not at all
-    (false). A cluster of several nodes needs a shared location."""
+    """Keep tokenized rows for later epochs and runs: in ~/.cache/raylm/data on the node of the driver (true), in the
+    given folder or URI, or not at all (false)."""
 
     @property
     def template_options(self) -> dict[str, bool | int | float | str]:

@@ -20,6 +20,7 @@ FORMER_NAMES = {
     "data.eval_share": "data.eval_ratio",
     "data.max_bad_share": "data.max_bad_ratio",
     "data.template_kwargs": "data.chat_template_kwargs",
+    "data.window_tokens": "data.window_bytes",
     "lora.new_rows": "lora.trainable_tokens",
     "metrics.sinks": "metrics.report_to",
     "objective.centering": "objective.center_rewards_coefficient",

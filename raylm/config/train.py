@@ -53,8 +53,6 @@ EXCLUSIONS = (
         "which trains a score head. Set training.method=lora",
     ),
     ("training.method=qlora", "rollout", "whose engines generate with the original weights. Set training.method=lora"),
-    ("data.window_tokens", "data.eval_ratio", "which needs all rows before the first step. Use data.eval"),
-    ("data.window_tokens", "data.max_rows", "which needs all rows before the first step. Use training.max_steps"),
     ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
     ("objective.function", "optimizer.name=sophia", "whose curvature is that of the next-token loss. Use adamw"),
     ("run.overwrite", "training.resume", "which continues the earlier run. Set run.overwrite=false"),
@@ -146,16 +144,6 @@ RULES: tuple[Rule, ...] = (
         lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
         "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both sides need the same "
         "prompt. Set data.truncation=drop or keep_start",
-    ),
-    (
-        lambda c: c.data.window_tokens and not c.training.max_steps,
-        "data.window_tokens needs training.max_steps, because the number of rows is unknown at the start. `raylm plan` "
-        "without data.window_tokens estimates the steps of an epoch",
-    ),
-    (
-        lambda c: c.data.window_tokens and (c.objective.spec.needs_reference or c.objective.is_online),
-        "data.window_tokens excludes objective.name={0.objective.name}, which needs all rows before the first step. "
-        "Remove it",
     ),
     (
         lambda c: c.objective.is_online and not c.rollout,

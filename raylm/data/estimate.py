@@ -1,9 +1,10 @@
 """Determines the number and lengths of the sequences of a dataset before a run, without Ray.
 
-They come from the cache of an earlier run, from tokenizing all rows if the files are small, or else from the first rows
-of each file. The last is an estimate, which assumes that the other rows are similar.
+They come from the first window if it is small or in the cache, which is exact for data of one window. Otherwise, they
+come from the first rows of each file, which assumes that the other rows are similar.
 """
 
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, inf
@@ -14,14 +15,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.batching.split import select_eval_sequences
+from raylm.data.batching.split import select_held_out
 from raylm.data.sources.files import get_file_size
+from raylm.data.sources.index import PieceSource
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
-from raylm.data.tokenization.cache import Cache
-from raylm.data.tokenization.pipeline import SMALL_BYTES, TokenizerSource, build_row_tokenizer, find_cache, read_files
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.window_reader import WindowReader, open_dataset
 from raylm.utils.filesystem import get_scheme
 
 SAMPLE_ROWS = 512
@@ -35,10 +38,11 @@ MAX_SEQUENCES = 2**20
 class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
-    table: all sequences, without tokens. Sequences that were not read are represented by copies of others.
+    table: all sequences, which may have no tokens. Sequences that were not read are represented by copies of others.
     report: counts of the rows that were read.
-    source: `cache` or `tokenized` (exact), `sample` (estimated), or `beginning` (only the first rows, because the size
-    of compressed and remote files is unknown).
+    source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample` (estimated
+    from the first rows), or `beginning` (only the first rows, because the size of compressed and remote files is
+    unknown).
     scale: number of sequences that each entry of the table represents.
     """
 
@@ -80,33 +84,50 @@ class _FileSample:
 def estimate_dataset(
     sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, seed: int, where: str
 ) -> DatasetEstimate:
-    """Estimates datasets, and rejects the same rows as `tokenize_files`. where: `data.train` or `data.eval`, for
-    messages.
+    """Estimates datasets, and rejects the same rows as a run. where: `data.train` or `data.eval`, for messages.
 
     Raises DataError and ModelError.
     """
     files = list_files(sources)
-    count_unused_records(files)
-    tokenizer = tokenizer_source.load()
-    cache = find_cache(files, config, tokenizer_source, tokenizer, seed)
-    cached_heads = _read_cached_heads(cache) if cache else None
-    sizes = [get_file_size(file.path) for file in files]
-    is_small = None not in sizes and sum(size or 0 for size in sizes) <= SMALL_BYTES
-    size_factors = np.ones(len(files))
-    origin = "tokenized"
-    if cached_heads is not None:
-        heads = cached_heads
-        origin = "cache"
-    elif is_small:
-        row_tokenizer = build_row_tokenizer(files, config, tokenizer_source, tokenizer)
-        heads = [_tokenize_head(row_tokenizer, raw) for raw in read_files(range(len(files)), files, config, seed)]
-    else:
-        sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source, tokenizer))
-        heads = sample.heads
-        size_factors = sample.size_factors
-        origin = sample.origin
-    is_exact = origin in ("cache", "tokenized")
-    table, report = make_table(heads, files, sources)
+    with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
+        scratch = Path(folder)
+        if PieceSource(tuple(files), config, seed, scratch).is_quick():
+            dataset = open_dataset(
+                sources, files, config, tokenizer_source, seed=seed, scratch=scratch, in_one_window=where == "data.eval"
+            )
+            reader = WindowReader(dataset, "raylm-plan")
+            if reader.is_quick(0):
+                return _estimate_from_window(reader, config, num_windows=len(dataset.windows), seed=seed, where=where)
+        else:
+            count_unused_records(files)
+    sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source))
+    return _estimate_from_sample(sample, sources, files, config, seed=seed, where=where)
+
+
+def _estimate_from_window(
+    reader: WindowReader, config: DataConfig, *, num_windows: int, seed: int, where: str
+) -> DatasetEstimate:
+    table, report = reader.read(0)
+    report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1)
+    num_later = (num_windows - 1) * len(table.lengths)
+    if config.eval_ratio:
+        table = table.take(~select_held_out(table, config.eval_ratio, seed=seed, num_windows=num_windows).find(table))
+    if num_windows > 1:
+        return DatasetEstimate(table, report, "window", 1 + num_later / max(1, len(table.lengths)))
+    return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
+
+
+def _estimate_from_sample(
+    sample: _FileSample,
+    sources: Sequence[SourceConfig],
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    *,
+    seed: int,
+    where: str,
+) -> DatasetEstimate:
+    is_exact = sample.origin == "tokenized"
+    table, report = make_table(sample.heads, files, sources)
     # The fraction of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
     if is_exact:
         report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio)
@@ -117,32 +138,20 @@ def estimate_dataset(
     selected = np.arange(len(table.lengths))
     scale = 1.0
     if not is_exact:
-        file_of_block = np.array([head["file"][0].as_py() if head.num_rows else 0 for head in heads])
-        file_of_sequence = file_of_block[table.blocks]
+        file_of_sequence = np.asarray(table.stored["file"])
         parts = [np.flatnonzero(file_of_sequence == number) for number in range(len(files))]
-        scale = max(1.0, sum(len(part) * size_factors[number] for number, part in enumerate(parts)) / MAX_SEQUENCES)
-        repeated = [
-            np.resize(part, ceil(len(part) * size_factors[number] / scale)) for number, part in enumerate(parts)
-        ]
-        selected = np.concatenate(repeated)
+        sizes = [len(part) * factor for part, factor in zip(parts, sample.size_factors, strict=True)]
+        scale = max(1.0, sum(sizes) / MAX_SEQUENCES)
+        selected = np.concatenate(
+            [np.resize(part, ceil(size / scale)) for part, size in zip(parts, sizes, strict=True)]
+        )
         if config.max_rows is not None:
             parts = [selected[table.weights.sources[selected] == number] for number in range(len(sources))]
             selected = np.concatenate([part[: ceil(config.max_rows / scale)] for part in parts])
     if config.eval_ratio:
-        is_evaluated = select_eval_sequences(table, config.eval_ratio, seed=seed)
+        is_evaluated = select_held_out(table, config.eval_ratio, seed=seed).find(table)
         selected = selected[~is_evaluated[selected]]
-    return DatasetEstimate(table.take(selected), report, origin, scale)
-
-
-def _read_cached_heads(cache: Cache) -> list[pa.Table] | None:
-    """Returns the blocks of a cache entry without their tokens; None if it is absent or damaged."""
-    try:
-        shards = cache.list_shards()
-        if shards is None:
-            return None
-        return [cache.read(shard, HEAD_SCHEMA.names) for shard in shards]
-    except (OSError, ValueError, KeyError):
-        return None  # a run would tokenize again
+    return DatasetEstimate(table.take(selected), report, sample.origin, scale)
 
 
 def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:

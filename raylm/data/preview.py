@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast

@@ -11,12 +11,12 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.batching.packing import plan_epoch
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
-from raylm.errors import DataError
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
@@ -43,8 +43,6 @@ def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_co
         for raw in read_files(range(len(files)), files, config, seed=0)
     ]
     table, report = make_table(heads, files, config.train)
-    if file_problem := next((row for row in report.rejected if row.index < 0), None):
-        raise DataError(file_problem.where, file_problem.problem)
     if checks_columns:
         report.check_unused_content()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
@@ -65,7 +63,7 @@ def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_co
         return counts
 
     def locate(sequence: int) -> str:
-        row = heads[table.blocks[sequence]].slice(int(table.positions[sequence]), 1).to_pylist()[0]
+        row = table.stored.slice(sequence, 1).to_pylist()[0]
         return format_position(files[row["file"]].path, row["index"], row["line"])
 
     row_starts = np.flatnonzero(np.diff(table.rows, prepend=-1))

@@ -85,8 +85,8 @@ class LoglikelihoodScorer:
         """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
         from raylm.data.batching.prefetch import BatchReader
         from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
-        from raylm.data.tokenization.pipeline import build_row_tokenizer
         from raylm.data.tokenization.row_renderer import detect_added_bos
+        from raylm.data.tokenization.source import build_row_tokenizer
         from raylm.models.rope import get_max_positions
         from raylm.objectives.load import check_model_use, locate_tokenizer
         from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
@@ -132,7 +132,7 @@ class LoglikelihoodScorer:
         """Scores the assistant turns of dataset rows, with the tokens and labels of training."""
         import pyarrow as pa
 
-        from raylm.data.tokenization.pipeline import build_raw_table
+        from raylm.data.sources.raw_tables import build_raw_table
         from raylm.models.greedy import generate_greedy_completions, split_last_turn
         from raylm.utils.device import autocast
 

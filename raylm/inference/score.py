@@ -124,7 +124,7 @@ class ScoreStage:
     ) -> None:
         import torch
 
-        from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer
+        from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
         from raylm.objectives.reward_scoring import BoundedEncoder, RewardModel
         from raylm.objectives.roles import make_command_model_use
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 import torch
 
 from raylm.config.shared import ModelConfig
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ModelError
 from raylm.models.folder import has_score_head, resolve_model_folder
 from raylm.models.generation_config import check_generation_config

@@ -10,13 +10,13 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
 from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
-from raylm.training.datasets import estimate_steps, plan_evaluation, warn_about_run_length
+from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -161,7 +161,7 @@ def plan_training(
         parameters=sum(p.numel() for p in module.parameters()),
         trainable_parameters=trainable,
         data_source=data.source,
-        rejected=data.report.rejected_by_reason,
+        rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
         steps_per_epoch=steps_per_epoch,
         steps=steps,

@@ -23,6 +23,7 @@ def format_plan(plan: Plan) -> list[str]:
     qualifier, source = {
         "cache": ("", "from the cache of tokenized rows"),
         "tokenized": ("", "counted"),
+        "window": ("about ", "estimated from the first window"),
         "sample": ("about ", "estimated from the first rows of each file"),
         "beginning": ("at least ", "only the first rows of each file; the size of the rest is unknown"),
     }[plan.data_source]

@@ -32,7 +32,7 @@ import torch
 from pyarrow import feather
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.sampler import BatchOrder
+from raylm.data.batching.reader import StepReader
 from raylm.data.tokenization.prompts import collect_reasoning_markers
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import CheckpointError
@@ -102,12 +102,9 @@ class _ScoredGroup:
 
 
 def fetch_prompts(table: TokenTable, indices: Sequence[int]) -> list[Prompt]:
-    """Returns prompts of a dataset by index."""
-    import ray
-
-    blocks = {int(block): ray.get(table.refs[int(block)]) for block in np.unique(table.blocks[list(indices)])}
-    rows = [blocks[int(table.blocks[index])].slice(int(table.positions[index]), 1) for index in indices]
-    return [Prompt(*(row[name][0].as_py() for name in ("location", "input_ids", "row"))) for row in rows]
+    """Returns prompts of a table by index."""
+    rows = table.stored.select(["location", "input_ids", "row"]).take(np.array(indices, np.int64))
+    return [Prompt(*row.values()) for row in rows.to_pylist()]
 
 
 class RolloutCollector:
@@ -117,8 +114,7 @@ class RolloutCollector:
         self,
         config: TrainConfig,
         folder: Path,
-        prompts: TokenTable,
-        order: BatchOrder,
+        steps: StepReader,
         engines: "Sequence[ActorHandle]",
         evaluation: TokenTable | None = None,
         *,
@@ -127,7 +123,7 @@ class RolloutCollector:
         """Starts the processes of the reward sources, if there are engines.
 
         folder: for the recorded generation batches.
-        order: the prompts of each step.
+        steps: the prompts of each step.
         engines: actors of RolloutEngine. Empty if all generation batches are recorded.
         evaluation: prompts of `data.eval`.
         attempt: number of this attempt of the run.
@@ -137,8 +133,8 @@ class RolloutCollector:
         self._rollout_config = config.rollout
         self._policy_gradient = config.objective.policy_gradient
         self._folder = folder
-        self._prompts = prompts
-        self._order = order
+        self._steps = steps
+        self._order = steps.order
         self._has_engines = bool(engines)
         self._evaluation = evaluation
         self._attempt = attempt
@@ -190,15 +186,19 @@ class RolloutCollector:
         first_step = number * self._rollout_config.steps_per_generation
         steps = range(first_step, min(first_step + self._rollout_config.steps_per_generation, self._order.num_steps))
         recorded_table = self.read_recorded(number)
-        size = self._order.global_batch_size
         missing = [step for step in steps if step not in recorded_table["step"].to_pylist()]
-        indices = [(step, index) for step in missing for index in self._order.get_sequences(step, 0, size)[1].tolist()]
+        indices: list[tuple[int, int]] = []
+        prompts: list[Prompt] = []
+        for step in missing:
+            batch = self._steps.get_batch(step, 0, self._order.global_batch_size)
+            indices += [(step, index) for index in batch.rows.tolist()]
+            prompts += fetch_prompts(batch.table, batch.rows.tolist())
         self._folder.mkdir(parents=True, exist_ok=True)
         keys = [f"{step}:{index}" for step, index in indices]
-        groups = self._generate_and_score([index for _, index in indices], keys, weights, number)
+        groups = self._generate_and_score(prompts, keys, weights, number)
         self._limit.check(number, [group.scores for group in groups])
         if self._policy_gradient and self._policy_gradient.dynamic_sampling:
-            self._resample_zero_std_groups(groups, number, weights)
+            self._resample_zero_std_groups(groups, self._steps.get_table(steps[-1]), number, weights)
         self._engines.sleep()
         rows = []
         for group_number, ((step, _), group) in enumerate(zip(indices, groups, strict=True), recorded_table.num_rows):
@@ -244,11 +244,10 @@ class RolloutCollector:
             self.seconds[phase] = self.seconds.get(phase, 0.0) + time.perf_counter() - began
 
     def _generate_and_score(
-        self, indices: Sequence[int], keys: Sequence[str], weights: PolicyWeights, number: int
+        self, prompts: Sequence[Prompt], keys: Sequence[str], weights: PolicyWeights, number: int
     ) -> list[_ScoredGroup]:
         """Returns the scored rollouts for prompts of a generation batch. keys: see RolloutRequest."""
-        prompts = fetch_prompts(self._prompts, indices)
-        digest = hashlib.blake2b(repr((indices, keys)).encode(), digest_size=8).hexdigest()
+        digest = hashlib.blake2b(repr(([prompt.row for prompt in prompts], keys)).encode(), digest_size=8).hexdigest()
         with self._measure("generation"):
             groups = self._generate(prompts, keys, weights, self._folder / f"partial-{number:06d}-{digest}.jsonl")
         with self._measure("rewards"):
@@ -337,8 +336,10 @@ class RolloutCollector:
     def _set_progress(self, progress: str) -> None:
         self.progress = progress
 
-    def _resample_zero_std_groups(self, groups: list[_ScoredGroup], number: int, weights: PolicyWeights) -> None:
-        """Dynamic sampling: replaces groups with equal rewards by those of other prompts. Source: DAPO,
+    def _resample_zero_std_groups(
+        self, groups: list[_ScoredGroup], window: TokenTable, number: int, weights: PolicyWeights
+    ) -> None:
+        """Dynamic sampling: replaces groups with equal rewards by those of other prompts of a window. Source: DAPO,
         arXiv:2503.14476, section 3.2."""
         generator = np.random.default_rng([self._config.run.seed, number])
         scores = [group.scores for group in groups]  # also of the groups that are replaced
@@ -347,9 +348,12 @@ class RolloutCollector:
             zero_std_groups = np.flatnonzero(~has_signal(np.array(rewards))).tolist()
             if not zero_std_groups:
                 return
-            indices = generator.choice(len(self._prompts.lengths), len(zero_std_groups)).tolist()
+            indices = generator.choice(len(window.lengths), len(zero_std_groups)).tolist()
             drawn = self._generate_and_score(
-                indices, [f"refill {number}:{attempt}:{index}" for index in zero_std_groups], weights, number
+                fetch_prompts(window, indices),
+                [f"refill {number}:{attempt}:{index}" for index in zero_std_groups],
+                weights,
+                number,
             )
             scores += [group.scores for group in drawn]
             self._limit.check(number, scores)

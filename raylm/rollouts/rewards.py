@@ -31,7 +31,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.data.tokenization.pipeline import build_row_tokenizer
+from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
 from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, inspect_agent
 from raylm.rollouts.scores import Score, Status, add_scores, read_score

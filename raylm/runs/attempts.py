@@ -21,7 +21,7 @@ from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 3
+FORMAT = 4
 """Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
 change. Files of another format are refused, not converted."""
 
@@ -30,7 +30,7 @@ change. Files of another format are refused, not converted."""
 class DatasetRecord:
     """A training dataset.
 
-    num_rows: number of used rows; None if the dataset is streamed.
+    num_rows: number of used rows; None if the run has started before it had read all windows.
     digest: digest of its content; empty if it is unknown.
     """
 

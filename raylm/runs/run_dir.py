@@ -35,6 +35,13 @@ from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
+SUMMARY_FILE = "data.json"
+EVAL_SUMMARY_FILE = "data-eval.json"
+"""Files with the counts of the training rows, and of the evaluation rows."""
+REJECTED_FILE = "rejected.jsonl"
+REJECTED_EVAL_FILE = "rejected-eval.jsonl"
+PIECES_FILE = "pieces.json"
+"""File with the pieces of the training data (training/piece_list.py)."""
 MARKER = RUN_MARKER
 _DELETING = ".raylm-deleting"
 """File that exists while a run is deleted. After a kill, the next start deletes the rest."""
@@ -79,6 +86,8 @@ class RunDir:
     """File with the step of the last checkpoint that was written. It stays if the user deletes the checkpoints."""
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
+    windows = _Path("windows")
+    """Folder with the counts and the rejected rows of the windows that were read during the training."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per generation batch."""
     completions = _Path("sample-completions.jsonl")
@@ -112,23 +121,23 @@ _NAMES = (
     *(value.name for value in vars(RunDir).values() if isinstance(value, _Path)),
     ATTEMPTS_FILE,
     CONFIG_FILE,
+    EVAL_SUMMARY_FILE,
     EVENTS_FILE,
     METRICS_FILE,
+    PIECES_FILE,
+    REJECTED_EVAL_FILE,
+    REJECTED_FILE,
+    SUMMARY_FILE,
     "curves.png",
-    "data-eval.json",
-    "data.json",
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
     "pause",
-    "rejected-eval.jsonl",
-    "rejected.jsonl",
     "report.html",
     "stop",
     "tensorboard",
     "tracking",
     "wandb",
-    "windows.jsonl",
 )
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
 
@@ -321,7 +330,8 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
     config.yaml. Called after all checks."""
     if not config.training.resume:
         delete_run(run.path, keep=("ranks", run.start.name))
-    for file in (run.failure, run.stopped, run.stuck, run.path / STOP_FILE, run.path / PAUSE_FILE):
+    outdated = [run.path / name for name in (STOP_FILE, PAUSE_FILE, REJECTED_FILE)]  # each attempt lists these rows
+    for file in (run.failure, run.stopped, run.stuck, *outdated):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:

@@ -26,7 +26,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     the result of importing its environment."""
     config = resolved.config
     from raylm.data.templates.resolve import load_chat_template
-    from raylm.data.tokenization.pipeline import build_row_tokenizer
+    from raylm.data.tokenization.source import build_row_tokenizer
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
     from raylm.training.export import prepare_export_tokenizer

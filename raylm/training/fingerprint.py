@@ -14,10 +14,12 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
+from raylm.data.cache import compute_key
 from raylm.data.sources.feedback import is_recorded
 from raylm.data.sources.records import format_timestamp
 from raylm.data.tokenization.table import TokenTable
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, check_fingerprint, read_meta
+from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
 from raylm.utils.urls import hide_secrets
 
@@ -26,7 +28,7 @@ _UNTIL = "data.train (until)"
 _SETTINGS: dict[str, Any] = {
     "model": {"path", "rope"},
     "run": {"seed"},
-    "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on", "window_tokens"},
+    "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on"},
     "training": {"method", "global_batch_size", "ema_decay"},
     "rollout": {
         "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
@@ -37,21 +39,43 @@ _SETTINGS: dict[str, Any] = {
     **dict.fromkeys(("optimizer", "schedule", "loss"), True),
 }
 """The settings that are part of the fingerprint as they are, in the form of `include` of pydantic's `model_dump`."""
+_WINDOW_SETTINGS = (
+    "window_bytes",
+    "piece_bytes",
+    "eval_ratio",
+    "sample",
+    "max_rows",
+    "truncation",
+    "allow_special_tokens",
+    "system",
+)
+"""The settings of `data` that can change later windows, while the tokens of the first one stay the same."""
 
 
-def compute_run_fingerprint(config: TrainConfig, table: TokenTable, *, loss_tokens: int) -> dict[str, Any]:
-    """Returns the settings and the digest of the data that determine the results of steps.
+def compute_run_fingerprint(config: TrainConfig, dataset: WindowedDataset, table: TokenTable) -> dict[str, Any]:
+    """Returns the settings and the digests of the data that determine the results of steps.
 
-    A resumed run may change only those in MAY_CHANGE (runs/checkpoints/layout.py).
+    A resumed run may change only those in MAY_CHANGE (runs/checkpoints/layout.py). The first window is compared by its
+    tokens. Later windows are not read yet, so data with several are also compared by the text of all pieces.
 
-    table: the training rows.
-    loss_tokens: number of their labels.
+    table: the training rows of the first window.
     """
-    rows = hashlib.sha256(table.lengths.tobytes() + str(loss_tokens).encode())
+    rows = hashlib.sha256(table.lengths.tobytes() + str(table.count_loss_tokens()).encode())
     if config.objective.spec.row_kind != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
     tokens = hashlib.sha256(table.digests.tobytes())
-    return {**compute_settings_fingerprint(config), ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
+    fingerprint = compute_settings_fingerprint(config)
+    if len(dataset.windows) > 1:
+        sources = config.data.train
+        # One digest, because `check_fingerprint` would skip a key that only one of two mappings has.
+        layouts = [(source.columns, source.template and Path(source.template).name) for source in sources]
+        mappings = compute_key(layouts, config.data.role_map, config.data.chat_template_kwargs)
+        fingerprint[WINDOWS] = {
+            **{name: getattr(config.data, name) for name in _WINDOW_SETTINGS},
+            "columns, role_map, templates": mappings,
+            "pieces": compute_key([dataset.digest_source(index) for index in range(len(sources))]),
+        }
+    return fingerprint | {ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
 
 
 def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     import numpy as np
 
     from raylm.data.batching.batch import PackedBatch
-    from raylm.data.tokenization.cache import Cache
+    from raylm.data.batching.sampler import WindowStart
+    from raylm.data.cache import Cache
     from raylm.rollouts.collector import RolloutCollector
     from raylm.rollouts.engine import EnginePool
     from raylm.utils.imports import Pickled
@@ -69,6 +70,12 @@ class WorkerJob:
             return 0
         return read_meta(checkpoint).step - self.session_steps
 
+    def read_window_start(self) -> "WindowStart":
+        """Returns where the data begin that the steps after `start_from` need."""
+        from raylm.data.batching.sampler import WindowStart
+
+        return WindowStart(*read_meta(self.start_from).window_start) if self.start_from else WindowStart()
+
 
 @dataclass(frozen=True, slots=True)
 class SessionCalls:
@@ -98,6 +105,8 @@ class WorkerData:
     """Moves a file to the run directory of rank 0. None if this rank sees that directory."""
     session: "SessionCalls | None" = None
     """The calls of `raylm.Session`, which take the steps."""
+    find_window_start: Callable[[int], tuple[int, ...]] = lambda step: ()
+    """Returns `CheckpointMeta.window_start` for a number of steps of the data."""
 
 
 @dataclass(frozen=True, slots=True)

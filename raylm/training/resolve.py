@@ -39,7 +39,7 @@ from raylm.utils.imports import load_function
 from raylm.utils.urls import has_hidden_argument
 
 if TYPE_CHECKING:
-    from raylm.data.tokenization.pipeline import TokenizerSource
+    from raylm.data.tokenization.source import TokenizerSource
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     if not config.objective.is_online:
         for files in (train_files, eval_files):
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
-    from raylm.data.tokenization.pipeline import TokenizerSource
+    from raylm.data.tokenization.source import TokenizerSource
 
     config = _pin_commits(config)
     model = config.model

@@ -1,7 +1,9 @@
 """Runs a training from the driver: checks, data preparation, workers and report. `raylm.train` calls it."""
 
+import json
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,7 +16,7 @@ from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import stop_on_signals
 from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_events, read_latest_metrics, read_metrics
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import SUMMARY_FILE, RunDir
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
@@ -78,9 +80,6 @@ def run_training(
             job = replace(started.job, callbacks=pickled)
             result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
             events.write("sending metrics to trackers")
-        prepared = started.data.prepared
-        summary = (prepared.windows or prepared.report).summarize()
-        started.data.write_summary(run, summary)
         exported = result.exported_step is not None
         export_dir = _locate_folder(run, run.export) if exported else None
         has_adapter = config.method.adapter and (exported or run.adapter.is_dir())
@@ -101,7 +100,7 @@ def run_training(
             steps=result.steps,
             stopped=result.stopped,
             metrics=read_latest_metrics(run.path),
-            data=summary,
+            data=json.loads((run.path / SUMMARY_FILE).read_text()),
             seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
             exported_step=result.exported_step,
@@ -116,15 +115,21 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerR
     """
     import ray
 
+    from raylm.training.feeder import collect_reports, run_feeder
     from raylm.training.launch.ray_train import TrainData, fit
 
     assert started.data is not None
     job = started.job
-    prepared = started.data.prepared
+    planned = started.data
+    prepared = planned.prepared
     evaluation = (None, None) if job.replay else (prepared.evaluation, prepared.prompts)
     EventsWriter(job.run.path).write("starting the workers")
-    data = TrainData(ray.put((prepared.table, started.data.order)), ray.put(evaluation))
-    result = fit(job, data, started.resources, may_use_driver=may_use_driver)
+    with ExitStack() as stack:
+        if not prepared.is_fully_read:  # also after an error, which may name the rejected rows
+            stack.callback(lambda: planned.write_summary(job.run, collect_reports(job.run, prepared.report)))
+        fetch_window = stack.enter_context(run_feeder(job, prepared)) if planned.order.needs_feeder else None
+        data = TrainData(ray.put((prepared.table, planned.order)), ray.put(evaluation), fetch_window)
+        result = fit(job, data, started.resources, may_use_driver=may_use_driver)
     check_results(job, result)
     return result
 

@@ -25,11 +25,12 @@ from raylm.config.objective import ROW_KINDS
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.batching.reader import BatchIndices
 from raylm.data.schema import IGNORE_INDEX
+from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import build_raw_table, build_row_tokenizer
 from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError, DataError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, format_checkpoint_name
@@ -332,8 +333,6 @@ class Session:
 
     def _tokenize(self, rows: Sequence[Mapping[str, Any]], *, trains: bool, has_custom_loss: bool) -> TokenTable:
         """Returns the tokens of rows. Raises DataError for the first one that cannot be used."""
-        import ray
-
         raw = _to_raw_table(rows)
         tokenized = self._row_tokenizer.tokenize(raw)
         table, report = make_table([tokenized], [_FILE], [SourceConfig(path=_FILE.path)])
@@ -348,7 +347,7 @@ class Session:
         if len(report.kinds) > 1:
             kinds = join_names([ROW_KINDS[kind] for kind in report.kinds])
             raise DataError("rows", f"contain {kinds}.", "Pass each kind in a call of its own.")
-        return replace(table, refs=[ray.put(tokenized)])
+        return table
 
     def _tokenize_prompt(self, prompt: "str | Row") -> list[int]:
         """Returns the token ids of a prompt. Raises DataError."""

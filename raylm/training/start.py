@@ -1,24 +1,26 @@
 """Starts a run: `raylm.train`, `raylm.Session`, a trial of a sweep and `raylm replay` all call `start_run`.
 
 The order is fixed: lock the run directory, compare the settings with the earlier run, connect to Ray, place the
-workers, tokenize, compare the data. Only then does the run directory change, so a refused attempt changes
+workers, read the first window, compare the data. Only then does the run directory change, so a refused attempt changes
 nothing.
 """
 
-import hashlib
 import json
 import logging
 import os
+import shutil
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylm.config.data import DataConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.data.sources.files import strip_time
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.resolve import name_files
+from raylm.data.tokenization.report import DataReport
+from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import (
     Attempt,
@@ -28,47 +30,38 @@ from raylm.runs.attempts import (
     describe_changes,
     read_attempts,
 )
-from raylm.runs.fingerprint import UNKNOWN, fingerprint_content
+from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END, watch_run
-from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings, open_run_dir
+from raylm.runs.run_dir import SUMMARY_FILE, RunDir, begin_run, dump_stored_settings, open_run_dir
 from raylm.training.checks import check_device
-from raylm.training.datasets import (
-    PreparedData,
-    describe_steps,
-    make_reference_caches,
-    plan_order,
-    prepare_data,
-    warn_about_run_length,
-)
+from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
 from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
 from raylm.training.job import WorkerJob
 from raylm.training.launch.nodes import Resources, find_resources
+from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
+from raylm.training.run_length import describe_steps, warn_about_run_length
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.files import write_atomically
+from raylm.utils.locks import work_folder
 from raylm.utils.urls import hide_secrets
 
-if TYPE_CHECKING:
-    from raylm.data.batching.sampler import BatchOrder
-    from raylm.data.batching.streaming import WindowedData
-
 logger = logging.getLogger(__name__)
-
-DATA_FILE = "data.json"
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedData:
-    """The tokenized rows of a run, and their order."""
+    """The data of a run, and their order."""
 
     prepared: PreparedData
-    order: "BatchOrder | WindowedData"
+    order: BatchOrder
 
-    def write_summary(self, run: RunDir, summary: Mapping[str, Any]) -> None:
-        """Writes data.json: the counts of the training rows, and the number of steps."""
-        write_atomically(run.path / DATA_FILE, json.dumps({**summary, "num_steps": self.order.num_steps}, indent=1))
+    def write_summary(self, run: RunDir, report: DataReport) -> None:
+        """Writes data.json: the counts of the training rows that were read, and the numbers of windows and steps."""
+        summary = {**report.summarize(), "num_windows": self.order.num_windows, "num_steps": self.order.num_steps}
+        write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,44 +99,60 @@ def start_run(
         with (
             watch_run(run.path),
             connect_to_ray(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)),
+            work_folder(run.path / "copied-rows") as scratch,
         ):
             with_engines = config.model_copy(update={"rollout": engines or config.rollout})
             resources = resources or find_resources(with_engines, run)
             check_device(config, on_gpu=resources.use_gpu)
             data = None
             if resolved.train_files:
-                if prepared is None:
+                if prepared is None or not prepared.fits(config):
                     events.write("tokenizing")
-                    prepared = prepare_data(resolved, run.start)
+                    prepared = prepare_data(resolved, run.start, scratch)
                 data = _plan_data(resolved, prepared)
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
-            _check_fingerprint(resolved, run, point, attempt.fingerprint)
+            _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
             job = _make_job(resolved, run, point, data, attempt)
             _log_resume(job, point, earlier)
             begin_run(config, run)
             set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
             append_attempt(run.path, attempt)
             if data:
-                data.write_summary(run, data.prepared.report.summarize())
+                if not point.checkpoint:  # without a step, the data may have changed
+                    shutil.rmtree(run.windows, ignore_errors=True)
+                write_piece_list(run.path, data.prepared.dataset)
+                data.write_summary(run, data.prepared.report)
             yield StartedRun(job, resources, data)
 
 
-def _check_fingerprint(resolved: ResolvedRun, run: RunDir, point: ResumePoint, fingerprint: Mapping[str, Any]) -> None:
-    """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on."""
-    point.check(run, fingerprint)
+def _check_fingerprint(
+    resolved: ResolvedRun,
+    run: RunDir,
+    point: ResumePoint,
+    fingerprint: Mapping[str, Any],
+    data: PlannedData | None = None,
+) -> None:
+    """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
+
+    data: to name the rows that have changed.
+    """
+    try:
+        point.check(run, fingerprint)
+    except CheckpointError as error:
+        if data is None:
+            raise
+        earlier_run = point.checkpoint.parent.parent if point.checkpoint else run.path
+        change = describe_changed_piece(earlier_run, data.prepared.dataset)
+        raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
         check_replayed_run(rollout.replay, fingerprint)
 
 
 def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
-    order: BatchOrder | WindowedData
-    if prepared.windows:
-        order = prepared.windows
-    else:
-        order = plan_order(resolved.config, prepared.table.lengths, prepared.table.weights)
-        logger.info("data.train: %s", describe_steps(order))
+    order = prepared.plan(resolved.config)
+    logger.info("data.train: %s", describe_steps(order, prepared.table))
     warn_about_run_length(resolved.config, order.num_steps)
     return PlannedData(prepared, order)
 
@@ -166,27 +175,16 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
     return replace(
         attempt,
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
-        fingerprint=compute_run_fingerprint(config, data.prepared.table, loss_tokens=data.prepared.report.loss_tokens),
-        datasets=tuple(_describe_datasets(resolved, data.prepared, versions)),
+        fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
+        datasets=tuple(_describe_datasets(data.prepared)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
 
 
-def _describe_datasets(resolved: ResolvedRun, prepared: PreparedData, versions: list[str]) -> Iterator[DatasetRecord]:
-    """Yields each training dataset with a digest of its files and of its tokens. The first covers only the beginning
-    and the end of a large file, and the second only a sample of data that are read in windows."""
-    table = prepared.table
-    for source_index, source in enumerate(prepared.report.sources):
-        files = zip(resolved.train_files, versions, strict=True)
-        file_versions = [strip_time(version) for file, version in files if file.source == source_index]
-        if prepared.windows and UNKNOWN in file_versions:  # the sample may have no row of this dataset
-            yield DatasetRecord(source.path, None, UNKNOWN)
-            continue
-        digest = hashlib.sha256("".join(file_versions).encode())
-        digest.update(table.digests[table.weights.sources == source_index].tobytes())
-        has_content = source.used or any(file_versions)
-        num_rows = None if prepared.windows else source.used
-        yield DatasetRecord(source.path, num_rows, digest.hexdigest()[:16] if has_content else UNKNOWN)
+def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
+    for index, source in enumerate(prepared.report.sources):
+        num_rows = source.used if prepared.is_fully_read else None
+        yield DatasetRecord(source.path, num_rows, prepared.dataset.digest_source(index)[:16])
 
 
 def _make_job(

@@ -24,7 +24,7 @@ from raylm.tuning.search import Search
 from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
 from raylm.utils.cluster import connect_to_ray, is_local, is_ray_job
 from raylm.utils.files import write_atomically
-from raylm.utils.locks import lock_file
+from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -191,7 +191,10 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
     address = checked.configs[0].cluster.address
     num_cpus = count_local_cpus(checked.configs, config.max_concurrent_trials) if is_local(address) else 1
     with closing(Journal(trial_configs.sweep_dir)) as journal:
-        with connect_to_ray(address, num_cpus=num_cpus) as ray:
+        with (
+            connect_to_ray(address, num_cpus=num_cpus) as ray,
+            work_folder(trial_configs.sweep_dir / "copied-rows") as scratch,
+        ):
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             with _name_file_in_errors(source):
                 resources, concurrency = plan_resources(
@@ -201,7 +204,7 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
             if controller.has_more_trials():
                 from raylm.tuning.ray_tune import run_on_tune
 
-                data = _prepare_datasets(trial_configs, checked.configs)
+                data = _prepare_datasets(trial_configs, checked.configs, scratch)
                 with (
                     closing(controller),
                     on_first_signal(controller.interrupt),
@@ -213,8 +216,10 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
         return finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
 
 
-def _prepare_datasets(trial_configs: TrialConfigs, configs: Sequence[TrainConfig]) -> dict[str, "PreparedData"]:
-    """Tokenizes each dataset of the trials once. Returns prepared data by key."""
+def _prepare_datasets(
+    trial_configs: TrialConfigs, configs: Sequence[TrainConfig], scratch: Path
+) -> dict[str, "PreparedData"]:
+    """Prepares each dataset of the trials once, and returns them by key. scratch: see `prepare_data`."""
     from raylm.training.checks import check_before_start
     from raylm.training.datasets import prepare_data
 
@@ -224,5 +229,5 @@ def _prepare_datasets(trial_configs: TrialConfigs, configs: Sequence[TrainConfig
         key = compute_data_key(resolved.config)
         folder = trial_configs.sweep_dir / "data" / key
         folder.mkdir(parents=True, exist_ok=True)
-        data[key] = prepare_data(resolved, folder)
+        data[key] = prepare_data(resolved, folder, scratch)
     return data

@@ -20,7 +20,6 @@ from typing import Any
 
 from ray.tune import Trainable
 
-from raylm.data.batching.sampler import BatchOrder
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
@@ -54,8 +53,7 @@ class RunningTrial:
         self._num_steps = self._started.job.num_steps
         planned = self._started.data
         assert planned is not None
-        assert isinstance(planned.order, BatchOrder), "trials are not read in windows"
-        self._tokens_per_step = planned.order.compute_tokens_per_step(planned.prepared.table.lengths)
+        self._tokens_per_step = planned.order.compute_mean_per_step(planned.prepared.table.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()

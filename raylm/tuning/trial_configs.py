@@ -96,11 +96,9 @@ class TrialConfigs:
                     raise ConfigError(f"{where}.{key}", "is set by the sweep.", "Remove it.")
         for key in config.space.keys() & config.set.keys():
             raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
-        reasons = {"training.resume": "start from scratch", "data.window_tokens": "share tokenized rows"}
-        for key, reason in reasons.items():
-            if self._base.get(key) is not None:
-                problem = f"is not supported in a sweep, whose trials {reason}."
-                raise ConfigError(f"{self._base_name}: {key}", problem, "Remove it.")
+        if self._base.get("training.resume") is not None:
+            problem = "is not supported in a sweep, whose trials start from scratch."
+            raise ConfigError(f"{self._base_name}: training.resume", problem, "Remove it.")
         for key, alternatives in config.space.items():
             for name, wanted in [pair for dimension in alternatives for pair in dimension.when.items()]:
                 where = f"space.{key}: when"

@@ -1,6 +1,7 @@
 """Connects to a Ray cluster, or starts a local Ray for the duration of a call."""
 
 import logging
+import math
 import os
 import signal
 import socket
@@ -49,6 +50,11 @@ _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
+
+_CPUS_PER_BACKGROUND_TASK = 8
+"""One core tokenizes faster than most GPUs train, and a GPU usually has more than 8 cores."""
+_BLOCK_BYTES = 4 * 2**20
+"""Size of the results that a task collects before it returns them. Ray Data's default is 128 MiB."""
 
 _GRACE_S = 10
 """Seconds that this process has to end normally after its local Ray has died. Servers have less
@@ -103,7 +109,7 @@ _CONNECTIONS: list[_Connection] = []
 def _connect(
     ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
 ) -> Iterator[None]:
-    _quiet_ray()
+    quiet_ray()
     remote = address or os.environ.get("RAY_ADDRESS")
     if remote:
         check_address(remote)
@@ -209,13 +215,43 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
     return results
 
 
-def start_actor(node: str, kind: type, *arguments: Any) -> "ActorHandle":
-    """Starts an actor on the node with this id. It reserves no CPU, and ends with this process."""
+def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "ActorHandle":
+    """Starts an actor on the node with this id. It reserves no CPU, and ends with this process. options: for Ray, such
+    as `max_restarts`."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node).remote(*arguments)
+    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node, **options).remote(*arguments)
+
+
+def stream_tasks(
+    function: Callable[[dict[str, Any]], Iterable[dict[str, Any]]],
+    items: list[dict[str, Any]],
+    *,
+    name: str,
+    is_background: bool = False,
+) -> Iterator[dict[str, Any]]:
+    """Calls a function for each item in a task of Ray Data, and yields the rows that it returns while the tasks run.
+    Only the rows of one item are in order. Ray repeats the tasks of a lost node.
+
+    name: of the execution in Ray's dashboard. Its stage has the name of the function.
+    is_background: whether workers train at the same time. They may have reserved all CPUs, so the tasks then reserve
+    none, and their number is limited.
+    """
+    import ray.data
+
+    options: dict[str, Any] = {"num_cpus": 1}
+    if is_background:
+        num_tasks = math.ceil(ray.cluster_resources().get("CPU", 1) / _CPUS_PER_BACKGROUND_TASK)
+        options = {"num_cpus": 0, "compute": ray.data.TaskPoolStrategy(size=num_tasks)}
+    dataset = ray.data.from_items(items, override_num_blocks=len(items))
+    dataset.context.enable_progress_bars = False
+    dataset.context.target_max_block_size = _BLOCK_BYTES
+    dataset = dataset.flat_map(function, **options)
+    dataset.set_name(name)
+    for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
+        yield from block.to_pylist()
 
 
 def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
@@ -285,7 +321,7 @@ def is_ray_job() -> bool:
     return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
 
 
-def _quiet_ray() -> None:
+def quiet_ray() -> None:
     """Hides log lines of Ray, such as one for each execution of a dataset."""
     import ray.data  # noqa: F401  (the import sets its log level)
 

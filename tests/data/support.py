@@ -7,10 +7,11 @@ from typing import Any
 import pyarrow as pa
 
 from raylm.config.data import DataConfig
+from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 
 
 def user(text: str) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
 from raylm.data.sources.rows import iterate_rows
 from raylm.data.stats import compute_data_stats, format_data_stats
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from tests.data.support import bot, call, chat, result, user
 

@@ -10,7 +10,7 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.preview import mark_trained, preview_rows
 from raylm.data.sources import resolve
 from raylm.data.sources.readers import read_rows
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 
 _COMPLETION_KEYS = ("index", "content", "is_cut", "completion_ids", "reasoning", "tool_calls")
 

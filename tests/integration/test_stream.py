@@ -12,10 +12,11 @@ from raylm.data.batching.reader import BatchIndices, iter_missing_batches, iter_
 from raylm.data.tokenization import pipeline as store_module
 from raylm.data.tokenization.table import gather_sequences
 from raylm.runs.run_dir import RunDir
-from raylm.training.datasets import PreparedData, make_reference_caches, plan_order, prepare_data
+from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
 from raylm.training.job import WorkerJob
 from raylm.training.launch.ray_train import TrainData, _build_worker_data
 from raylm.training.resolve import resolve
+from raylm.training.run_length import plan_order
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model
 from tests.training.support import make_config

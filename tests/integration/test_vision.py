@@ -16,8 +16,9 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import iter_planned_batches
 from raylm.data.batching.sampler import plan_run
-from raylm.data.tokenization.pipeline import TokenizerSource, tokenize_files
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_sequences
+from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import DataError
 from raylm.training.checks import check_run
 from tests import in_driver

@@ -16,8 +16,8 @@ from pyarrow import feather
 
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import read_prompts
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence
@@ -36,8 +36,8 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
-from raylm.training.datasets import plan_order
 from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 from tests.training.support import CPU, make_config
 

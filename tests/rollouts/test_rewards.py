@@ -16,11 +16,11 @@ from transformers import AutoTokenizer
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.config.shared import ModelConfig
+from raylm.data.sources.raw_tables import RAW_SCHEMA
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
-from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import PromptReader
-from raylm.data.tokenization.row_tokenizer import RAW_SCHEMA
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.load import load_model
 from raylm.rollouts.advantages import compute_advantages, has_signal, penalize_length, select_best_and_worst

@@ -12,7 +12,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.tokenization.cache import Cache
+from raylm.data.cache import Cache
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
@@ -20,9 +20,9 @@ from raylm.objectives.roles import make_policy_use
 from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
-from raylm.training.datasets import plan_order
 from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 
 CPU = torch.device("cpu")

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raylm.training.datasets import describe_steps, plan_order, warn_about_run_length
+from raylm.training.run_length import describe_steps, plan_order, warn_about_run_length
 from tests.training.support import make_config
 
 LENGTHS = np.full(24, 64, np.int32)

@@ -15,8 +15,9 @@ from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch, append_sequences, collate
 from raylm.data.batching.prefetch import BatchReader
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from tests.ranks import Ranks, train_rank

@@ -1,7 +1,7 @@
 """Reads micro-batches and decodes their images in threads, ahead of the training step.
 
 Each worker decodes its own images, because pixels need many times the memory of a JPEG file. Almost all of the time is
-spent in Ray, Pillow and NumPy, where threads run in parallel.
+spent in Pillow and NumPy, where threads run in parallel.
 """
 
 from collections import deque
@@ -38,14 +38,23 @@ class BatchReader:
         self._model_config = model_config
 
     def read(self, batches: Iterable[BatchIndices]) -> Iterator[PackedBatch]:
-        """Yields the batches, in order."""
+        """Yields the batches, in order. Raises a DataError of `batches` only after all batches before it."""
         pending: deque[Future[PackedBatch]] = deque()
-        for batch in batches:
-            pending.append(self._threads.submit(self._read, batch))
+        for future in self._submit(batches):
+            pending.append(future)
             if len(pending) > THREADS:
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()
+
+    def _submit(self, batches: Iterable[BatchIndices]) -> Iterator[Future[PackedBatch]]:
+        try:
+            for batch in batches:
+                yield self._threads.submit(self._read, batch)
+        except DataError as error:
+            failed: Future[PackedBatch] = Future()
+            failed.set_exception(error)
+            yield failed
 
     def _read(self, indices: BatchIndices) -> PackedBatch:
         sequences = gather_sequences(indices.table, indices.rows)

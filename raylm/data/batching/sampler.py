@@ -1,99 +1,118 @@
 """The order of a run: which packed sequences each step reads.
 
-Global batch k depends only on (lengths, seed, epoch, k), so a run can start at any step without reading earlier data.
-The last batch of an epoch may be smaller. It is not filled from the next epoch, so that each epoch uses every sequence
-exactly once.
+A run is one list of packed sequences: those of each window of the first epoch, then those of the second epoch, and so
+on. Packed sequence n belongs to step n // global_batch_size, so global batch k depends only on (data, seed, epoch, k).
+A step can span two windows. Only the last step of an epoch may be smaller. It is not filled from the next epoch, so
+that each epoch uses every sequence exactly once.
 """
 
 import math
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
 from raylm.data.batching.packing import EpochPlan, plan_epoch
-from raylm.data.tokenization.table import SourceWeights
+from raylm.data.tokenization.table import SourceWeights, TokenTable
+
+
+class WindowStart(NamedTuple):
+    """Where a window begins in a run. A checkpoint stores it, so that a resumed run reads no earlier window.
+
+    window: number of the window in the epoch.
+    position: number of packed sequences of the run before it, including the empty ones at the ends of epochs.
+    """
+
+    epoch: int = 0
+    window: int = 0
+    position: int = 0
+
+
+class Window(NamedTuple):
+    """The sequences of a window, and their order in one epoch."""
+
+    table: TokenTable
+    plan: EpochPlan
+
+
+@dataclass(frozen=True, slots=True)
+class PackingOptions:
+    """The settings that shuffle and pack a window. max_seq_len: length of a packed sequence."""
+
+    max_seq_len: int
+    packing: bool
+    shuffle: bool
+    seed: int
+
+    def plan_window(
+        self, lengths: np.ndarray, weights: SourceWeights | None, *, epoch: int, window: int = 0
+    ) -> EpochPlan:
+        """Plans the packed sequences of a window in an epoch. lengths, weights: see `plan_epoch`."""
+        return plan_epoch(
+            lengths,
+            max_seq_len=self.max_seq_len,
+            packing=self.packing,
+            shuffle=self.shuffle,
+            seed=self.seed + (window << 64),
+            epoch=epoch + window,  # else all windows would round a fractional weight up in the same epochs
+            weights=weights,
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class BatchOrder:
-    """The epochs of a run, divided into global batches of `global_batch_size` packed sequences."""
+    """The length of a run, and the order of its first window."""
 
     epochs: tuple[EpochPlan, ...]
+    """The first window in each epoch. With several windows only in the first epoch: the feeder plans all others."""
     global_batch_size: int
     num_steps: int
     """Number of steps, limited by `max_steps`."""
-
-    def count_steps_in_epoch(self, epoch: int) -> int:
-        """Returns the number of global batches in an epoch, including a smaller last one."""
-        return math.ceil(self.epochs[epoch].num_packed_sequences / self.global_batch_size)
+    steps_per_epoch: tuple[int, ...]
+    """Number of global batches of each epoch, including a smaller last one. See `is_estimated`."""
+    num_windows: int = 1
+    is_estimated: bool = False
+    """Whether `steps_per_epoch` is estimated from the first window, because the others have not been read."""
+    num_epochs: int | None = None
+    """Number of epochs after which the data end, if it is not certain that they have `num_steps`."""
 
     @property
-    def steps_per_epoch(self) -> tuple[int, ...]:
-        """Number of global batches of each epoch."""
-        return tuple(map(self.count_steps_in_epoch, range(len(self.epochs))))
+    def needs_feeder(self) -> bool:
+        """Whether the run has steps after those of `epochs`."""
+        return self.num_windows > 1 and self.epochs[0].num_packed_sequences < self.num_steps * self.global_batch_size
 
-    def compute_tokens_per_step(self, lengths: np.ndarray) -> float:
-        """Returns the mean number of tokens in a global batch of the first epoch. lengths: tokens of each sequence."""
-        return float(lengths[self.epochs[0].sequences].sum()) / max(1, self.count_steps_in_epoch(0))
-
-    def find_used_sequences(self) -> np.ndarray:
-        """Returns the indices of all sequences that the run uses, ascending and without duplicates."""
-        sequences: list[np.ndarray] = [np.zeros(0, np.int64)]
-        remaining_steps = self.num_steps
-        for epoch, plan in enumerate(self.epochs):
-            num_steps = min(remaining_steps, self.count_steps_in_epoch(epoch))
-            sequences.append(plan.get_sequences(0, num_steps * self.global_batch_size))
-            remaining_steps -= num_steps
-        return np.unique(np.concatenate(sequences))
-
-    def get_sequences(self, step: int, position: int, count: int = 1) -> tuple[int, np.ndarray]:
-        """Returns the epoch, and the indices of the sequences in a part of a global batch.
-
-        step: counted from 0.
-        position: index of the first packed sequence in the global batch.
-        count: number of packed sequences. Those after the end of the epoch are empty.
-        """
-        first_step = 0
-        for epoch, plan in enumerate(self.epochs):
-            steps = self.count_steps_in_epoch(epoch)
-            if step < first_step + steps:
-                return epoch, plan.get_sequences((step - first_step) * self.global_batch_size + position, count)
-            first_step += steps
-        raise IndexError(f"step {step} is past the end of the run ({first_step} steps)")
+    def compute_mean_per_step(self, amounts: np.ndarray) -> float:
+        """Returns the mean sum in a global batch of the first window. amounts: (n,) a number for each of its sequences,
+        such as the length."""
+        plan = self.epochs[0]
+        num_steps = plan.num_packed_sequences / self.global_batch_size
+        if self.num_windows == 1:
+            num_steps = math.ceil(num_steps)
+        return float(amounts[plan.sequences].sum()) / num_steps if num_steps else 0.0
 
 
 def plan_run(
     lengths: np.ndarray,
+    options: PackingOptions,
     *,
-    max_seq_len: int,
-    packing: bool,
-    shuffle: bool,
-    seed: int,
     num_epochs: int,
     global_batch_size: int,
     max_steps: int | None = None,
     weights: SourceWeights | None = None,
 ) -> BatchOrder:
-    """Plans a run over sequences of these lengths. Epochs after `max_steps` are not planned.
+    """Plans a run over one window with sequences of these lengths. Epochs after `max_steps` are not planned.
 
     weights: how often an epoch uses each sequence. Default: once.
     """
     epochs: list[EpochPlan] = []
+    steps_per_epoch: list[int] = []
     num_steps = 0
     for epoch in range(num_epochs):
         if max_steps is not None and num_steps >= max_steps:
             break
-        plan = plan_epoch(
-            lengths,
-            max_seq_len=max_seq_len,
-            packing=packing,
-            shuffle=shuffle,
-            seed=seed,
-            epoch=epoch,
-            weights=weights,
-        )
-        epochs.append(plan)
-        num_steps += math.ceil(plan.num_packed_sequences / global_batch_size)
+        epochs.append(options.plan_window(lengths, weights, epoch=epoch))
+        steps_per_epoch.append(math.ceil(epochs[-1].num_packed_sequences / global_batch_size))
+        num_steps += steps_per_epoch[-1]
     if max_steps is not None:
         num_steps = min(num_steps, max_steps)
-    return BatchOrder(tuple(epochs), global_batch_size, num_steps)
+    return BatchOrder(tuple(epochs), global_batch_size, num_steps, tuple(steps_per_epoch))

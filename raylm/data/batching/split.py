@@ -1,10 +1,13 @@
 """Selects evaluation rows from the training data (`data.eval_ratio`).
 
 Rows are selected by a hash of their prompt, not by their index. So copies of a row and all completions of a prompt are
-either used for training or for evaluation, and the order of files does not matter.
+either used for training or for evaluation, and the order of files does not matter. All evaluation rows come from the
+first window, which is a sample of the data. So they are known before the first step, and later windows lose only the
+rows that have the same prompts.
 """
 
 import json
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -16,26 +19,43 @@ from raylm.utils.files import write_atomically
 HELD_OUT = "held-out.jsonl"
 """File in the run directory with evaluation rows, for `raylm evaluate`."""
 _MAX_ROWS = 1000
+_MAX_RATIO_OF_WINDOW = 0.5
 
 
-def select_eval_sequences(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
-    """Returns (n,) bool: True for sequences of evaluation rows, which are about `ratio` of all rows and at least one.
+@dataclass(frozen=True, slots=True)
+class HeldOutRows:
+    """Identifies the evaluation rows and their copies. keys: uint64, digests of prompts, or of all tokens."""
+
+    keys: np.ndarray
+
+    def find(self, table: TokenTable) -> np.ndarray:
+        """Returns (n,) bool: True for the sequences of a window that must not be trained on."""
+        first_sequences = np.unique(table.rows, return_index=True)[1]
+        has_prompt = np.isin(table.prompts[first_sequences], self.keys)
+        has_tokens = np.isin(table.digests[first_sequences], self.keys)
+        return np.asarray((has_prompt | has_tokens)[table.rows])
+
+
+def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> HeldOutRows:
+    """Selects about `ratio` of the rows of all windows from the first one: at least one row, and at most half of the
+    window, unless `ratio` itself is more.
 
     A prompt of more than a tenth of the rows is a fixed instruction, so these rows are selected by all their tokens.
     """
     if not len(table.rows):
-        return np.zeros(0, bool)
+        return HeldOutRows(np.zeros(0, np.uint64))
     first_sequences = np.unique(table.rows, return_index=True)[1]
-    count = max(1, round(ratio * len(first_sequences)))
+    ratio_of_window = max(ratio, min(ratio * num_windows, _MAX_RATIO_OF_WINDOW))
+    count = max(1, round(ratio_of_window * len(first_sequences)))
     _, group, sizes = np.unique(table.prompts[first_sequences], return_inverse=True, return_counts=True)
-    chosen_by = np.where(
-        sizes[group] > max(count, len(first_sequences) / 10),
+    keys = np.where(
+        sizes[group] > max(round(ratio * len(first_sequences)), len(first_sequences) / 10, 1),
         table.digests[first_sequences],
         table.prompts[first_sequences],
     )
     salt = np.random.default_rng(seed).integers(2**64 - 1, dtype=np.uint64)
-    keys = (chosen_by ^ salt) * np.uint64(0x9E3779B97F4A7C15)  # an odd factor mixes all bits into the high ones
-    return (keys <= np.partition(keys, count - 1)[count - 1])[table.rows]
+    ranks = (keys ^ salt) * np.uint64(0x9E3779B97F4A7C15)  # an odd factor mixes all bits into the high ones
+    return HeldOutRows(np.unique(keys[ranks <= np.partition(ranks, count - 1)[count - 1]]))
 
 
 def write_held_out(table: TokenTable, folder: Path) -> None:

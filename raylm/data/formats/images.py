@@ -82,6 +82,8 @@ class ImageTokenExpander:
         self._load_processor = load_processor
         self._cached_inspect = lru_cache(maxsize=1024)(inspect_image)
         self._cached_expand = lru_cache(maxsize=4096)(self._expand)
+        self.num_conversations = 0
+        """Number of calls of `insert`."""
 
     @cached_property
     def _processor(self) -> "ProcessorMixin":
@@ -124,6 +126,7 @@ class ImageTokenExpander:
         dataset: path of the dataset file, to which the paths of images are relative. Raises RowProblem if an image
         cannot be used, or if the template did not write one position for each image.
         """
+        self.num_conversations += 1
         token = get_placeholder_token(self._processor)
         images = [
             (turn, locate_image(reference, dataset))

@@ -112,27 +112,41 @@ def format_position(path: str, index: int, line: int) -> str:
 
 
 def _read_lines(path: str) -> Iterator[RawRow]:
-    """Yields each line that is not blank. Only a line feed ends a line."""
-    index = 0
     with open_bytes(path) as stream:
-        for line in itertools.count(1):
-            raw = stream.readline(MAX_ROW_BYTES + 1)
-            if not raw:
-                return
-            text = None
-            problem = ""
-            if len(raw) > MAX_ROW_BYTES:
-                problem = _describe_long_row()
-                while raw and not raw.endswith(b"\n"):
-                    raw = stream.readline(MAX_ROW_BYTES)
-            else:
-                try:
-                    text = raw.decode("utf-8-sig" if line == 1 else "utf-8").strip(" \t\r\n")
-                except UnicodeDecodeError as error:
-                    problem = f"is not UTF-8 text (byte {error.start} of the line)."
-            if text != "":
-                yield RawRow(index, line, text, problem)
-                index += 1
+        yield from split_lines(stream)
+
+
+def split_lines(stream: BinaryIO, *, first_index: int = 0, first_line: int = 1) -> Iterator[RawRow]:
+    """Yields each line that is not blank. Only a line feed ends a line.
+
+    first_index, first_line: position of the stream in its file.
+    """
+    index = first_index
+    for line in itertools.count(first_line):
+        raw = read_line(stream)
+        if not raw:
+            return
+        text = None
+        problem = ""
+        if len(raw) > MAX_ROW_BYTES:
+            problem = _describe_long_row()
+        else:
+            try:
+                text = raw.decode("utf-8-sig" if line == 1 else "utf-8").strip(" \t\r\n")
+            except UnicodeDecodeError as error:
+                problem = f"is not UTF-8 text (byte {error.start} of the line)."
+        if text != "":
+            yield RawRow(index, line, text, problem)
+            index += 1
+
+
+def read_line(stream: BinaryIO) -> bytes:
+    """Reads up to the end of a line. Returns at most MAX_ROW_BYTES + 1 of its bytes."""
+    line = stream.readline(MAX_ROW_BYTES + 1)
+    skipped = line
+    while len(skipped) > MAX_ROW_BYTES and not skipped.endswith(b"\n"):
+        skipped = stream.readline(MAX_ROW_BYTES + 1)
+    return line
 
 
 def _read_json(path: str) -> Iterator[RawRow]:
@@ -237,7 +251,7 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
     import pyarrow.parquet as pq
 
     with open_random_access(path) as stream:
-        _reject_lfs_pointer(stream)
+        reject_lfs_pointer(stream)
         # With a buffer, Arrow reads one page at a time instead of a complete row group.
         file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
         yield from _read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
@@ -249,7 +263,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
     import pyarrow as pa
 
     with open_random_access(path) as stream:
-        _reject_lfs_pointer(stream)
+        reject_lfs_pointer(stream)
         try:
             batches = iter(pa.ipc.open_stream(stream))
         except pa.ArrowInvalid:
@@ -259,7 +273,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
         yield from _read_record_batches(batches)
 
 
-def _reject_lfs_pointer(stream: BinaryIO) -> None:
+def reject_lfs_pointer(stream: BinaryIO) -> None:
     """Raises RowProblem if a file with random access is a Git LFS pointer."""
     if is_lfs_pointer(stream.read(len(LFS_START))):
         raise RowProblem(*LFS_POINTER)

@@ -1,31 +1,28 @@
 """Reads the prompts of online RL. Rows can have every dataset format, and the completion can be missing.
 
-Prompts are tokenized on the driver, because datasets of prompts are small. They are stored like the rows of offline
-training (data/tokenization/pipeline.py), with the arguments of the reward functions.
+Prompts are read in windows like the rows of offline training (data/tokenization/window_reader.py), with the arguments
+of the reward functions.
 """
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.resolve import AUTO, PLAIN, find_reasoning_markers, load_chat_template
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.source import TokenizerSource
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -46,16 +43,21 @@ class PromptReader:
         files: Sequence[SourceFile],
         config: DataConfig,
         source: TokenizerSource,
+        tokenizer: "PreTrainedTokenizerBase | None" = None,
         *,
         max_tokens: int,
         use: PromptUse = NO_REWARDS,
     ) -> None:
-        """max_tokens: maximum length of a prompt. use: the columns that the user's code receives.
+        """tokenizer: the tokenizer of `source`, if it is already loaded.
+        max_tokens: maximum length of a prompt.
+        use: the columns that the user's code receives.
 
         Raises DataError and ModelError if a template is not supported.
         """
         names = [file.template or config.template for file in files]
-        encoders = _build_encoders(names, source.load(), source.name, config)
+        if tokenizer is None:
+            tokenizer = source.load()
+        encoders = _build_encoders(names, tokenizer, source.name, config)
         self._encoders = [encoders[name] for name in names]
         self._parsers = [
             PromptParser(file.format, file.columns, name, config.role_map, config.system, "last", file=file, use=use)
@@ -172,25 +174,3 @@ def _build_encoders(
     names: Sequence[str], tokenizer: "PreTrainedTokenizerBase", model: str, config: DataConfig
 ) -> dict[str, PromptEncoder]:
     return {name: PromptEncoder(tokenizer, model, name, config.template_options) for name in dict.fromkeys(names)}
-
-
-def read_prompts(
-    sources: Sequence[SourceConfig],
-    config: DataConfig,
-    source: TokenizerSource,
-    *,
-    max_tokens: int,
-    seed: int,
-    files: Sequence[SourceFile] = (),
-    use: PromptUse = NO_REWARDS,
-) -> tuple[TokenTable, DataReport]:
-    """Reads and tokenizes the prompts of datasets. Needs an initialized Ray. The other arguments and the result are
-    those of `tokenize_files`."""
-    import ray
-
-    files = files or list_files(sources)
-    count_unused_records(files)
-    reader = PromptReader(files, config, source, max_tokens=max_tokens, use=use)
-    blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, config, seed)]
-    table, report = make_table(blocks, files, sources, use)
-    return replace(table, refs=[ray.put(block) for block in blocks]), report

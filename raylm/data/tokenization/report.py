@@ -7,7 +7,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Literal
@@ -24,7 +24,7 @@ from raylm.data.schema import BLANK, RECORDED
 from raylm.data.sources.advice import ContentCounter, UnusedContent
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
 from raylm.utils.filesystem import format_path
@@ -32,10 +32,15 @@ from raylm.utils.formatting import format_count, join_names
 
 logger = logging.getLogger(__name__)
 
+FIX_ROW = "Fix the row, or set data.on_bad_row=quarantine."
+_STORED_HEAD = ("file", "index", "line", "first", "value")
+"""The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
+_COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
+
 
 @dataclass(frozen=True, slots=True)
 class RejectedRow:
-    """A row that is not used. index: position in the file, -1 for the whole file. line: from 1; 0 if unknown."""
+    """A row that is not used. index: position in the file. line: from 1; 0 if unknown."""
 
     file: str
     index: int
@@ -61,9 +66,11 @@ class SourceReport:
 
 @dataclass(frozen=True, slots=True)
 class DataReport:
-    """Counts of all tokenized datasets.
+    """Counts of the rows of a window, or of several.
 
     used: number of rows that are used.
+    rejected: the rows that are not used. A sum of reports has only the first row of each reason.
+    rejected_by_reason: reason -> number of rows, in order of first appearance.
     sequences: more than `used` if rows are split.
     for_evaluation: used rows that `data.eval_ratio` holds out.
     omitted: parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
@@ -73,6 +80,7 @@ class DataReport:
 
     used: int
     rejected: tuple[RejectedRow, ...]
+    rejected_by_reason: Mapping[str, int]
     tokens: int
     loss_tokens: int
     sequences: int = 0
@@ -80,21 +88,46 @@ class DataReport:
     sources: tuple[SourceReport, ...] = ()
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
-    num_images: int = 0
     unused_content: tuple[UnusedContent, ...] = ()
 
     @property
     def rows(self) -> int:
         """Number of rows that were read."""
-        return self.used + len(self.rejected)
+        return self.used + sum(self.rejected_by_reason.values())
 
-    @property
-    def rejected_by_reason(self) -> dict[str, int]:
-        """Reason -> number of rows, in order of first appearance."""
-        return dict(Counter(row.reason for row in self.rejected))
+    @classmethod
+    def from_summary(cls, summary: Mapping[str, Any]) -> "DataReport":
+        """Returns the counts of `summarize`."""
+        return cls(
+            **{name: summary[name] for name in _COUNTS},
+            rejected=(),
+            rejected_by_reason=summary["rejected"],
+            omitted=summary["omitted"],
+            sources=tuple(SourceReport(**source) for source in summary["sources"]),
+        )
+
+    def add(self, other: "DataReport") -> "DataReport":
+        """Returns the sum with the report of a later window. Its size does not depend on the number of rows."""
+        first_rows: dict[str, RejectedRow] = {}
+        for row in (*self.rejected, *other.rejected):
+            first_rows.setdefault(row.reason, row)
+        sources = [
+            SourceReport(left.path, left.rows + right.rows, left.used + right.used, left.tokens + right.tokens)
+            for left, right in zip(self.sources, other.sources, strict=True)
+        ]
+        return replace(
+            self,
+            **{name: getattr(self, name) + getattr(other, name) for name in _COUNTS},
+            rejected=tuple(first_rows.values()),
+            rejected_by_reason=_add_counts(self.rejected_by_reason, other.rejected_by_reason),
+            sources=tuple(sources),
+            omitted=_add_counts(self.omitted, other.omitted),
+            kinds=_add_counts(self.kinds, other.kinds),
+            unused_content=self.unused_content or other.unused_content,
+        )
 
     def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float) -> None:
-        """Raises DataError for unused content, for the first malformed row or file, if too many rows are rejected,
+        """Raises DataError for unused content, for the first malformed row, if too many rows are rejected,
         or if none is left.
 
         Logs a warning for parts of used rows that are not trained.
@@ -109,7 +142,8 @@ class DataReport:
         if problem := describe_bad_ratio(self.used, self.rejected_by_reason, max_bad_ratio):
             raise DataError(where, problem, first_bad_row)
         if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
-            count_text = format_count(len(skipped), "recorded row")
+            num_skipped = sum(self.rejected_by_reason[reason] for reason in {row.reason for row in skipped})
+            count_text = format_count(num_skipped, "recorded row")
             logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
         if self.omitted:
             get_count = self.omitted.__getitem__
@@ -117,16 +151,11 @@ class DataReport:
             parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
-    def check_malformed(self, on_bad_row: Literal["error", "quarantine"]) -> None:
-        """Raises DataError for the first file that cannot be read and, with on_bad_row=error, for the first malformed
-        row."""
+    def check_malformed(self, on_bad_row: Literal["error", "quarantine"], remedy: str = FIX_ROW) -> None:
+        """With on_bad_row=error, raises DataError for the first malformed row."""
         for row in self.rejected:
-            if row.reason != "malformed":
-                continue
-            if row.index < 0:
-                raise DataError(row.where, row.problem, "")
-            if on_bad_row == "error":
-                raise DataError(row.where, row.problem, "Fix the row, or set data.on_bad_row=quarantine.")
+            if row.reason == "malformed" and on_bad_row == "error":
+                raise DataError(row.where, row.problem, remedy)
 
     def check_unused_content(self, texts: Sequence[str] = ()) -> None:
         """Raises DataError if the detected format of a file leaves a column with content unused. texts: all rows as
@@ -161,10 +190,9 @@ class DataReport:
 
     def summarize(self) -> dict[str, Any]:
         """Returns the counts as a JSON object."""
-        names = ("rows", "used", "for_evaluation", "sequences", "tokens", "loss_tokens")
         return {
-            **{name: getattr(self, name) for name in names},
-            "rejected": self.rejected_by_reason,
+            **{name: getattr(self, name) for name in ("rows", *_COUNTS)},
+            "rejected": dict(self.rejected_by_reason),
             "omitted": dict(self.omitted),
             "sources": [asdict(source) for source in self.sources],
         }
@@ -175,6 +203,10 @@ class DataReport:
             rows = ({**asdict(row), "file": format_path(row.file)} for row in bad_rows)
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+
+
+def _add_counts(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, int]:
+    return dict(Counter(left) + Counter(right))
 
 
 def describe_bad_ratio(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
@@ -193,18 +225,19 @@ def describe_bad_ratio(num_used: int, rejected_by_reason: Mapping[str, int], max
 
 
 def make_table(
-    heads: Sequence[pa.Table],
+    blocks: Sequence[pa.Table],
     files: Sequence[SourceFile],
     sources: Sequence[SourceConfig],
     prompts: PromptUse | None = None,
 ) -> tuple[TokenTable, DataReport]:
-    """Returns the usable sequences of the datasets, and the counts of all their rows.
+    """Returns the usable sequences of the datasets, and the counts of all their rows. Raises DataError for
+    a file that could not be read.
 
-    heads: HEAD_SCHEMA of each block, in file order.
+    blocks: tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
     prompts: set if the rows are used as prompts.
     """
-    rows = pa.concat_tables([HEAD_SCHEMA.empty_table(), *(head.select(HEAD_SCHEMA.names) for head in heads)])
-    sizes = np.array([head.num_rows for head in heads], np.int64)
+    rows = pa.concat_tables(blocks or [TOKENS_SCHEMA.empty_table()])
+    stored_names = [name for name in rows.column_names if name in _STORED_HEAD or name not in HEAD_SCHEMA.names]
     used = pc.equal(rows["reason"], "")
     is_used = np.asarray(used)
     file_indices, indices, lengths, loss_tokens, digests, prompt_digests = (
@@ -217,17 +250,18 @@ def make_table(
         rows=np.cumsum(is_new_row) - 1,
         digests=digests,
         prompts=prompt_digests,
-        blocks=np.repeat(np.arange(len(heads), dtype=np.int32), sizes)[is_used],
-        positions=(np.arange(len(is_used)) - np.repeat(np.cumsum(sizes) - sizes, sizes))[is_used],
         weights=SourceWeights(source_of_file[file_indices], np.array([source.weight for source in sources])),
+        stored=rows.select(stored_names).filter(used).combine_chunks(),
     )
-    unused = rows.filter(pc.not_equal(rows["reason"], "")).to_pylist()
+    unused = rows.select(["file", "index", "line", "reason", "problem"]).filter(pc.invert(used)).to_pylist()
+    rejected = tuple(_build_rejected_row(files[row["file"]], row) for row in unused)
     num_unused = Counter(files[row["file"]].source for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
     report = DataReport(
         used=int(is_new_row.sum()),
-        rejected=tuple(_build_rejected_row(files[row["file"]], row) for row in unused),
+        rejected=rejected,
+        rejected_by_reason=dict(Counter(row.reason for row in rejected)),
         tokens=int(table.lengths.sum()),
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
@@ -237,7 +271,6 @@ def make_table(
         ),
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
-        num_images=pc.sum(rows["num_images"]).as_py() or 0,
         unused_content=_find_unused_content(rows, files, prompts),
     )
     return table, report
@@ -248,7 +281,10 @@ def _count_values(column: pa.ChunkedArray) -> dict[str, int]:
 
 
 def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRow:
-    prefix = RECORDED if file.options.recorded and head["index"] >= 0 else ""
+    """Raises DataError for the problem of a whole file."""
+    if head["index"] < 0:
+        raise DataError(format_path(file.path), head["problem"])
+    prefix = RECORDED if file.options.recorded else ""
     return RejectedRow(file.path, head["index"], prefix + head["reason"], head["problem"], head["line"])
 
 

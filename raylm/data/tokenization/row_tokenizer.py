@@ -27,18 +27,6 @@ from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, ProcessorMixin
 
-RAW_SCHEMA = pa.schema(
-    [
-        ("file", pa.int32()),
-        ("index", pa.int64()),
-        ("line", pa.int64()),
-        ("text", pa.large_string()),
-        ("format", pa.string()),
-        ("problem", pa.large_string()),
-    ]
-)
-"""Rows as they are read (`RawRow`). `file` is the index of the file."""
-
 HEAD_SCHEMA = pa.schema(
     [
         ("file", pa.int32()),
@@ -118,6 +106,11 @@ class RowTokenizer:
         self._vocab_size = len(tokenizer)
         self._images = ImageTokenExpander(load_processor)
         self.renderer = RowRenderer(tokenizer, config, files, templates, self._images)
+
+    @property
+    def num_rows_with_images(self) -> int:
+        """Number of conversations so far whose result depends on images, including those that were rejected."""
+        return self._images.num_conversations
 
     def tokenize(self, rows: pa.Table) -> pa.Table:
         """Tokenizes rows: RAW_SCHEMA -> TOKENS_SCHEMA. The result contains unusable rows too, with the reason."""

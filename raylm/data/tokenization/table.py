@@ -1,15 +1,14 @@
-"""The table of a tokenized dataset, and access to its tokens. Workers need no other module of the data pipeline."""
+"""The tokenized sequences of a window, and access to their tokens."""
 
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
-
-if TYPE_CHECKING:
-    import ray
+import pyarrow.compute as pc
 
 ROW_ORIGIN = np.dtype([("file", "<u4"), ("index", "<u4"), ("line", "<u4"), ("digest", "<u4")])
 """Where a stored row comes from: index of the file, index and line (data/sources/readers.py), and the last 32 bits of
@@ -28,32 +27,65 @@ class SourceWeights:
     by_source: np.ndarray
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TokenTable:
-    """The usable sequences of a dataset. Each column has one value per sequence; a sequence takes 44 bytes.
+    """Usable sequences. Each column has one value per sequence. Workers read a table from Ray's object store without a
+    copy.
 
     lengths: int32, number of tokens.
     rows: index of the dataset row, ascending from 0. A row that was split has several sequences.
     digests, prompts: uint64, equal for equal tokens and for equal prompts (HEAD_SCHEMA).
-    blocks, positions: the block that stores the tokens, and their position in it.
     weights: dataset of each sequence, and how often an epoch uses it.
-    refs: object references of the blocks (TOKENS_SCHEMA); empty without Ray.
+    stored: the other columns that training needs, such as the tokens (TOKENS_SCHEMA), each in one chunk.
     """
 
     lengths: np.ndarray
     rows: np.ndarray
     digests: np.ndarray
     prompts: np.ndarray
-    blocks: np.ndarray
-    positions: np.ndarray
     weights: SourceWeights
-    refs: list["ray.ObjectRef"] = field(default_factory=list)
+    stored: pa.Table
 
     def take(self, indices: np.ndarray) -> "TokenTable":
-        """Returns the table of some sequences. indices: their indices, or an (n,) bool mask."""
-        names = ("lengths", "rows", "digests", "prompts", "blocks", "positions")
-        columns = {name: getattr(self, name)[indices] for name in names}
-        return replace(self, **columns, weights=replace(self.weights, sources=self.weights.sources[indices]))
+        """Returns a copy of some sequences. indices: their indices, or an (n,) bool mask."""
+        indices = np.arange(len(self.lengths))[indices]
+        columns = {name: getattr(self, name)[indices] for name in _ARRAYS}
+        weights = replace(self.weights, sources=self.weights.sources[indices])
+        return TokenTable(**columns, weights=weights, stored=self.stored.take(indices))
+
+    def count_loss_tokens(self) -> int:
+        """Returns the number of tokens that carry loss."""
+        return int(pc.sum(pc.list_flatten(self.stored["loss_mask"])).as_py() or 0)
+
+    @cached_property
+    def views(self) -> "_StoredViews":
+        """The columns of `stored` in the form in which `gather_sequences` reads them fastest."""
+        table = self.stored
+        input_ids, mask = (_combine_chunks(table[name]) for name in ("input_ids", "loss_mask"))
+        origins = np.empty(table.num_rows, ROW_ORIGIN)
+        for name in ("file", "index", "line"):
+            origins[name] = table[name]
+        origins["digest"] = self.digests % 2**32
+        return _StoredViews(
+            origins=origins,
+            offsets=np.asarray(input_ids.offsets),
+            ids=np.asarray(input_ids.values),
+            masks=mask.values,
+            first_lengths=np.asarray(table["first"]),
+            values=np.asarray(table["value"]),
+            images=table["images"] if table["images"].null_count < table.num_rows else None,
+        )
+
+
+_ARRAYS = ("lengths", "rows", "digests", "prompts")
+
+
+def join_tables(tables: Sequence[TokenTable]) -> TokenTable:
+    """Returns the sequences of several tables of the same datasets, one table after the other."""
+    columns = {name: np.concatenate([getattr(table, name) for table in tables]) for name in _ARRAYS}
+    weights = replace(tables[0].weights, sources=np.concatenate([table.weights.sources for table in tables]))
+    stored = pa.concat_tables(table.stored for table in tables).combine_chunks()
+    return TokenTable(**columns, weights=weights, stored=stored)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,36 +109,25 @@ class Sequences:
 
 
 def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
-    """Returns the stored rows with these indices, in this order. Runs in a Ray task or actor."""
+    """Returns the stored rows with these indices, in this order."""
+    views = table.views
+    first_lengths = views.first_lengths[rows]
     ids: list[np.ndarray] = []
     masks: list[np.ndarray] = []
-    margins_or_labels: list[float] = []
-    images: list[str] = []
-    origins: list[tuple[int, ...]] = []
-    for row in rows:
-        block = _load_block(table.refs[int(table.blocks[row])])
-        position = int(table.positions[row])
-        start = int(block.offsets[position])
-        end = int(block.offsets[position + 1])
-        origins.append((*block.origins[position], int(table.digests[row]) % 2**32))
-        if block.images:
-            images += block.images[position].as_py() or ()
-        boundaries = [start, end]
-        if first_length := int(block.first_lengths[position]):
-            boundaries = [start, start + first_length, end]
-            margins_or_labels.append(block.values[position])
+    spans = zip(views.offsets[rows].tolist(), first_lengths.tolist(), views.offsets[rows + 1].tolist(), strict=True)
+    for row_start, first_length, row_end in spans:
+        boundaries = (row_start, row_start + first_length, row_end) if first_length else (row_start, row_end)
         for start, end in pairwise(boundaries):
-            ids.append(block.ids[start:end])
-            masks.append(np.asarray(block.masks[start:end]))  # stored as bits; only this sequence is decoded
-    digests = table.digests[rows] if margins_or_labels else np.zeros(0, np.uint64)
-    return Sequences(
-        ids, masks, np.array(origins, ROW_ORIGIN), digests, np.array(margins_or_labels, np.float32), images
-    )
+            ids.append(views.ids[start:end])
+            masks.append(views.masks.slice(start, end - start).to_numpy(zero_copy_only=False))  # stored as bits
+    images: list[str] = []
+    if views.images:
+        images = [image for row in rows.tolist() for image in views.images[row].as_py() or ()]
+    pairs = rows[first_lengths > 0]
+    return Sequences(ids, masks, views.origins[rows], table.digests[pairs], views.values[pairs], images)
 
 
-class _Block(NamedTuple):
-    """The columns of a block of TOKENS_SCHEMA. Its tokens are read from the object store without a copy."""
-
+class _StoredViews(NamedTuple):
     origins: np.ndarray
     offsets: np.ndarray
     ids: np.ndarray
@@ -114,25 +135,6 @@ class _Block(NamedTuple):
     first_lengths: np.ndarray
     values: np.ndarray
     images: pa.ChunkedArray | None
-
-
-@lru_cache(maxsize=64)
-def _load_block(ref: "ray.ObjectRef") -> _Block:
-    import ray
-
-    table = ray.get(ref)
-    input_ids, mask = (_combine_chunks(table[name]) for name in ("input_ids", "loss_mask"))
-    first_lengths, values, *origins = (np.asarray(table[name]) for name in ("first", "value", "file", "index", "line"))
-    images = table["images"] if table["images"].null_count < table.num_rows else None
-    return _Block(
-        np.stack(origins, axis=1),
-        np.asarray(input_ids.offsets),
-        np.asarray(input_ids.values),
-        mask.values,
-        first_lengths,
-        values,
-        images,
-    )
 
 
 def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:

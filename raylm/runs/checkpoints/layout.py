@@ -41,6 +41,7 @@ MAY_CHANGE = (
 CONTENT = "model (its content)"
 ROWS = "data (its rows)"
 TOKENS = "data (its tokens)"
+WINDOWS = "data (its windows)"
 SESSION = "session"
 """Key in the fingerprint of `raylm.Session`."""
 _DATA_ORDER = (
@@ -49,7 +50,6 @@ _DATA_ORDER = (
     "data.shuffle",
     "data.template (its content)",
     "data.train (weights)",
-    "data.window_tokens",
     "training.global_batch_size",
 )
 """Keys of a fingerprint that describe the order of the data. A session has none, so they may differ before and
@@ -79,6 +79,7 @@ class CheckpointMeta:
     metric: `checkpoint.metric`.
     version: version of raylm.
     attempts: those that have taken its steps, in order, also in the run that this one has started from.
+    window_start: where the data of the next step begin, or an earlier window (`WindowStart`). Empty for a session.
     """
 
     step: int
@@ -91,6 +92,7 @@ class CheckpointMeta:
     metric: str | None = None
     version: str = __version__
     attempts: Sequence[Attempt] = ()
+    window_start: Sequence[int] = ()
 
 
 def list_checkpoint_folders(root: Path) -> list[Path]:

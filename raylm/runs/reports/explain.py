@@ -19,9 +19,10 @@ import numpy as np
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
 from raylm.data.preview import decode_tokens, mark_trained
+from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files, name_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_raw_table, build_row_tokenizer
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.attempts import read_attempts

@@ -24,7 +24,7 @@ from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import list_dataset_losses, read_events, read_metrics
 from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
-from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir, check_run_format
+from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
 from raylm.utils.formatting import format_duration
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def write_run_report(run_dir: Path) -> Path:
     events = read_events(run_dir)
     metrics = read_metrics(run_dir)
     times = [time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])) for event in events]
-    paths = {"data.train": run_dir / "data.json", "data.eval": run_dir / "data-eval.json"}
+    paths = {"data.train": run_dir / SUMMARY_FILE, "data.eval": run_dir / EVAL_SUMMARY_FILE}
     data = {name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()}
     steps: dict[int, dict[str, Any]] = {}  # a step can have several lines
     for line in metrics:

@@ -2,8 +2,6 @@
 
 import contextlib
 import secrets
-from collections.abc import Callable
-from pathlib import Path
 
 import torch
 
@@ -15,6 +13,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
+from raylm.training.job import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
 
@@ -22,9 +21,8 @@ DEFAULT_INTERVAL_STEPS = 500
 class Checkpoints(Callback):
     """Requests checkpoints at intervals, and writes those that any callback requests."""
 
-    def __init__(self, send: Callable[[Path], None] | None = None) -> None:
-        """send: moves a file to rank 0, if this rank does not see its run directory."""
-        self._send = send
+    def __init__(self, data: WorkerData) -> None:
+        self._data = data
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -55,7 +53,7 @@ class Checkpoints(Callback):
             keep_last=config.keep_last,
             keep_best=config.keep_best,
             mirror=Mirror(config.mirror, job.run.checkpoints) if config.mirror else None,
-            send=self._send,
+            send=self._data.send,
             step_file=job.run.saved_step,
         )
         if run.is_over:  # all steps are done, but the last checkpoint may be missing in the mirror
@@ -84,7 +82,13 @@ class Checkpoints(Callback):
         metric = run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(
-            run.step, run.job.fingerprint, loss, score=score, metric=metric, attempts=run.job.attempts
+            run.step,
+            run.job.fingerprint,
+            loss,
+            score=score,
+            metric=metric,
+            attempts=run.job.attempts,
+            window_start=tuple(self._data.find_window_start(run.planned_step)),
         )
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:

@@ -7,17 +7,17 @@ over beta.
 """
 
 import logging
+import uuid
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
 import pyarrow as pa
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.data.tokenization.cache import Cache
+from raylm.data.cache import Cache, decode_table, encode_table
 from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
 from raylm.objectives.dpo import PairObjective
@@ -84,7 +84,7 @@ class Reference(Callback):
                 digests.append(batch.digests)
                 values.append(log_probs[: 2 * len(batch.digests)].view(-1, 2).cpu().numpy())
         columns = (np.concatenate(digests), *np.concatenate(values).T)
-        return _gather(run, pa.table([pa.array(column) for column in columns], schema=_SCHEMA))
+        return run.strategy.gather(pa.table([pa.array(column) for column in columns], schema=_SCHEMA))
 
 
 def _join(tables: list[pa.Table]) -> pa.Table:
@@ -95,11 +95,18 @@ def _join(tables: list[pa.Table]) -> pa.Table:
 
 
 def _load(cache: Cache) -> pa.Table:
+    """Returns the rows of all files in a cache. Deletes damaged files, whose rows are computed again."""
+    tables = []
     try:
-        return _join([cache.read(shard) for shard in cache.list_shards() or ()])
-    except (OSError, ValueError, KeyError) as error:
-        logger.warning("%s: is damaged, so the log-probabilities are computed again: %s", cache.where, last_line(error))
-        return _SCHEMA.empty_table()
+        for name in cache.list_names():
+            content = cache.read(name)
+            if content is None:
+                cache.delete(name)
+            else:
+                tables.append(decode_table(content))
+    except OSError as error:
+        logger.warning("%s: cannot be read, so log-probabilities are computed again: %s", cache.where, last_line(error))
+    return _join(tables)
 
 
 def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:
@@ -108,15 +115,6 @@ def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:
     if not new.num_rows:
         return
     try:
-        cache.create()
-        shards = cache.list_shards() if stored.num_rows else None  # a damaged cache is replaced
-        cache.commit([*(shards or ()), cache.write(new)])
+        cache.write(uuid.uuid4().hex, encode_table(new))
     except OSError as error:
         logger.warning("%s: cannot be written: %s", cache.where, last_line(error))
-
-
-def _gather(run: Run, table: pa.Table) -> list[pa.Table]:
-    tables = [table] * run.strategy.world_size
-    if run.strategy.world_size > 1:
-        dist.all_gather_object(tables, table)
-    return tables

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 import torch
 
 from raylm.config.rollout import RolloutConfig
-from raylm.errors import UnscoredError
+from raylm.errors import DataError, LateDataError, UnscoredError
 from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.advantages import has_signal
 from raylm.rollouts.batches import build_step_batches, index_rollouts
@@ -130,14 +130,16 @@ class EngineCallback(Callback, Generic[EnginesT]):
                 run.heartbeat(f"{activity}: {progress}")
                 run.show(progress)
             last_progress = progress
-        result: T | UnscoredError | None = None
+        result: T | UnscoredError | LateDataError | None = None
         if is_rank_zero:
             try:
                 result = pending.result()
             except UnscoredError as error:
                 result = error
+            except DataError as error:  # of a later window of prompts
+                result = LateDataError(*error.args)
         result = run.strategy.broadcast(result)
-        if isinstance(result, UnscoredError):  # on all ranks, so that they can write a checkpoint
+        if isinstance(result, UnscoredError | LateDataError):  # on all ranks, so that they can write a checkpoint
             raise result
         assert result is not None
         return result

@@ -140,10 +140,12 @@ def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.
 
 def list_worker_inputs(config: TrainConfig) -> list[str]:
     """Returns the local files and folders that a training reads on all nodes. Small datasets are read by the driver."""
-    from raylm.data.tokenization.pipeline import SMALL_BYTES
-
-    sources = [source.path for source in (*config.data.train, *config.data.eval)]
-    sources = [path for path in sources if not os.path.isfile(path) or os.path.getsize(path) > SMALL_BYTES]
+    sources = []
+    for datasets in (config.data.train, config.data.eval):
+        paths = [source.path for source in datasets]
+        is_small = all(map(os.path.isfile, paths)) and sum(map(os.path.getsize, paths)) <= config.data.piece_bytes
+        if not is_small:
+            sources += paths
     rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
     recorded_rollouts = config.rollout.replay if config.rollout else None
     models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]

@@ -30,7 +30,7 @@ from raylm.training.launch.nodes import (
     make_unshared_error,
     open_port,
 )
-from raylm.utils.cluster import WORKER_ENVIRONMENT, start_actor, uses_local_ray
+from raylm.utils.cluster import WORKER_ENVIRONMENT, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from ray.train.torch import TorchConfig, TorchTrainer
 
     from raylm.data.batching.batch import PackedBatch
-    from raylm.data.batching.reader import BatchIndices
+    from raylm.data.batching.reader import BatchIndices, FetchWindow
     from raylm.rollouts.collector import RolloutCollector
     from raylm.rollouts.engine import EnginePool
 
@@ -64,8 +64,9 @@ _SHORT_WAIT_S = 10.0
 class TrainData:
     """The data of all workers.
 
-    rows: reference to the token table and its order, a BatchOrder or WindowedData. None in a `raylm.Session`.
+    rows: reference to the first window and the order of the run. None in a `raylm.Session`.
     evaluation: reference to `PreparedData.evaluation` and `PreparedData.prompts`.
+    fetch_window: returns the later windows, if the run needs any (training/feeder.py).
     driver: actor that receives the files of nodes without a shared folder (file_sync.py).
     session: the actor that forwards the calls of `raylm.Session` (training/worker/session.py), and the configuration of
     its engines.
@@ -73,6 +74,7 @@ class TrainData:
 
     rows: "ObjectRef | None"
     evaluation: "ObjectRef"
+    fetch_window: "FetchWindow | None" = None
     resources: Resources = field(default_factory=lambda: Resources(1, 1, False))
     driver: "ActorHandle | None" = None
     session: "tuple[ActorHandle, TrainConfig] | None" = None
@@ -83,12 +85,10 @@ class _WorkerStart:
     """What a worker gets from rank 0.
 
     checkpoint: the checkpoint to start from.
-    window_reader: the actor that reads `data.window_tokens`.
     send: see `WorkerData.send`.
     """
 
     checkpoint: Path | None
-    window_reader: "ActorHandle | None"
     send: Callable[[Path], None] | None = None
 
 
@@ -295,7 +295,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         torch.set_num_threads(data.resources.threads or cpus_per_rank)
         start = _agree_on_start(job, data, rank=rank, world_size=world_size)
         job = replace(job, start_from=start.checkpoint)
-        worker_data = _build_worker_data(job, data, start.window_reader, rank=rank, world_size=world_size)
+        worker_data = _build_worker_data(job, data, rank=rank, world_size=world_size)
         return run_worker(
             job,
             replace(worker_data, send=start.send),
@@ -306,33 +306,32 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         )
 
 
-def _build_worker_data(
-    job: WorkerJob, data: TrainData, window_reader: "ActorHandle | None", *, rank: int, world_size: int
-) -> WorkerData:
+def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size: int) -> WorkerData:
     """Returns the functions that read the data of one rank."""
     import ray
 
     if data.session:
         return WorkerData(session=_connect_session(data, *data.session, rank=rank, run_dir=job.run.path))
     from raylm.data.batching.prefetch import BatchReader
-    from raylm.data.batching.reader import iter_missing_batches, iter_planned_batches
+    from raylm.data.batching.reader import StepReader
 
     config = job.config
     evaluation, prompts = ray.get(data.evaluation)
+    table, order = ray.get(data.rows)
+    steps = StepReader(table, order, data.fetch_window, job.read_window_start())
 
     def start_collector() -> "RolloutCollector":
         """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
         from raylm.rollouts.collector import RolloutCollector
 
         assert config.rollout is not None
-        table, order = ray.get(data.rows)
         needs_engines = prompts is not None or not config.rollout.replay
         engines = _start_engines(config, data.resources, job.run.path) if needs_engines else []
-        return RolloutCollector(config, job.run.rollouts, table, order, engines, prompts, attempt=job.attempt_number)
+        return RolloutCollector(config, job.run.rollouts, steps, engines, prompts, attempt=job.attempt_number)
 
     rollouts = start_collector if config.rollout and rank == 0 else None
     if config.objective.is_online:
-        return WorkerData(rollouts=rollouts)
+        return WorkerData(rollouts=rollouts, find_window_start=steps.find_start)
     reader = BatchReader(config.model)
     micro_batch_size = config.training.micro_batch_size
     start_step = job.count_planned_steps(job.start_from)
@@ -341,28 +340,18 @@ def _build_worker_data(
         return reader.read(itertools.islice(batches, rank, None, world_size))
 
     def train() -> "Iterator[PackedBatch]":
-        if window_reader:
-            from raylm.data.batching.streaming import iter_windowed_batches
-
-            return read(
-                iter_windowed_batches(
-                    window_reader, micro_batch_size, num_steps=job.num_planned_steps, start_step=start_step
-                )
-            )
-        table, order = ray.get(data.rows)
-        return read(iter_planned_batches(table, order, micro_batch_size, start_step=start_step))
+        return read(steps.iter_batches(micro_batch_size, start_step=start_step))
 
     def evaluate() -> "Iterator[PackedBatch]":
-        table, order = evaluation
-        return read(iter_planned_batches(table, order, micro_batch_size))
+        return read(StepReader(*evaluation).iter_batches(micro_batch_size))
 
     def reference(known_digests: "np.ndarray") -> "Iterator[PackedBatch]":
-        table, order = ray.get(data.rows)
-        yield from read(iter_missing_batches(table, order, known_digests, packed_length=config.packed_length))
+        all_steps = StepReader(table, order, data.fetch_window)
+        yield from read(all_steps.iter_missing_batches(known_digests, packed_length=config.packed_length))
         if evaluation:
             yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known_digests.tolist()))
 
-    return WorkerData(train, evaluate if evaluation else None, reference, rollouts)
+    return WorkerData(train, evaluate if evaluation else None, reference, rollouts, find_window_start=steps.find_start)
 
 
 def _connect_session(
@@ -433,28 +422,21 @@ def _agree_on_start(job: WorkerJob, data: TrainData, *, rank: int, world_size: i
 
     selected = None
     send = None
-    window_reader = None
     if rank == 0:
         start_from = find_start_checkpoint(job)
         if job.run.uri:
             update_checkpoints(job, start_from)
-        if job.config.data.window_tokens:
-            from raylm.data.batching.streaming import WindowReader
-
-            _, windowed = ray.get(data.rows)
-            window_reader = start_actor(windowed.node, WindowReader, windowed)
-            window_reader.prepare.remote(job.count_planned_steps(start_from))
         if world_size == 1:
-            return _WorkerStart(start_from, window_reader)
+            return _WorkerStart(start_from)
         receiver = start_receiver(job.run) if job.run.uri else None
         # A reference, because Ray Train broadcasts only up to 1 kB.
-        selected = start_from, ray.put((window_reader, receiver, ray.get_runtime_context().get_node_id()))
+        selected = start_from, ray.put((receiver, ray.get_runtime_context().get_node_id()))
     start_from, reference = broadcast_from_rank_zero(selected)
-    window_reader, receiver, first_node = ray.get(reference)
+    receiver, first_node = ray.get(reference)
     if receiver and ray.get_runtime_context().get_node_id() != first_node:
         update_checkpoints(job, start_from)
         send = send_files_to(receiver, job.run)
-    return _WorkerStart(start_from, window_reader, send)
+    return _WorkerStart(start_from, send)
 
 
 def _find_cause(error: Exception, job: WorkerJob) -> Exception:

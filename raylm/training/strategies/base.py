@@ -105,6 +105,13 @@ class Strategy:
             dist.broadcast_object_list(values, src=0, device=self.device)
         return values[0]
 
+    def gather(self, value: T) -> list[T]:
+        """Returns the value of each rank, which must be picklable. All ranks must call it."""
+        values = [value] * self.world_size
+        if self.world_size > 1:
+            dist.all_gather_object(values, value)
+        return values
+
     def train_only(self, names: frozenset[str]) -> None:
         """Selects the parameters to train from now on (LISA). All ranks must call it.
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import UnscoredError
+from raylm.errors import LateDataError, UnscoredError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_seed
 from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
@@ -43,9 +43,9 @@ def run_loop(
         while not run.is_over:
             started = time.perf_counter()
             run.heartbeat(f"waits for the data of step {run.step + 1}")
-            run.micro_batches = next(iterator)
-            data_seconds = time.perf_counter() - started
-            with _save_if_rewards_fail(run, callbacks, saved_step):
+            with _save_if_inputs_fail(run, callbacks, saved_step):
+                run.micro_batches = next(iterator)
+                data_seconds = time.perf_counter() - started
                 for callback in callbacks:
                     _call(callback.before_step, run)
             factor = compute_learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
@@ -68,7 +68,7 @@ def run_loop(
             run.metrics = {}
             seconds = time.perf_counter() - started
             result = _build_step_result(run, output, seconds=seconds, data_seconds=data_seconds)
-            with _save_if_rewards_fail(run, callbacks, saved_step):
+            with _save_if_inputs_fail(run, callbacks, saved_step):
                 for callback in callbacks:
                     _call(callback.after_step, run, result)
             if _agree_to_save(run):
@@ -97,16 +97,20 @@ def _save(run: Run, callbacks: Sequence[Callback]) -> None:
 
 
 @contextmanager
-def _save_if_rewards_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
-    """Saves the steps after `saved_step` if too many rollouts of a generation batch or an evaluation have no reward.
+def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
+    """Saves the steps after `saved_step` if the data of a step cannot be used, or if too many rollouts of a generation
+    batch or an evaluation have no reward.
 
-    Without this checkpoint, a run with the fixed reward function would repeat all these steps.
+    Without this checkpoint, a run that skips the row, or has a fixed reward function, would repeat all these steps.
     """
     try:
         yield
-    except UnscoredError:
+    except (UnscoredError, LateDataError) as error:
         if run.step > saved_step:
             _save(run, callbacks)
+        if isinstance(error, LateDataError) and run.step:
+            remedy = f"{error.remedy} Step {run.step} has a checkpoint: continue with training.resume=auto.".strip()
+            raise LateDataError(error.where, error.problem, remedy) from None
         raise
 
 

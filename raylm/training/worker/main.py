@@ -3,15 +3,14 @@ calls it."""
 
 import itertools
 import logging
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 
-from raylm.data.batching.batch import PackedBatch, make_empty_batch
-from raylm.errors import UnscoredError
+from raylm.data.batching.batch import PackedBatch
+from raylm.errors import LateDataError, UnscoredError
 from raylm.models.load import get_head_dim
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
@@ -37,6 +36,7 @@ from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
+from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.loop import run_loop
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
@@ -84,7 +84,7 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data.send)  # from here on, the weights are those of the checkpoint
+    yield Checkpoints(data)  # from here on, the weights are those of the checkpoint
     yield RowLog()
     yield Heartbeat()
     yield StopRequests(is_node_preempted)
@@ -168,6 +168,7 @@ def run_worker(
             rank=rank,
             world_size=world_size,
         )
+        steps = receive_steps(run, steps)
     callbacks = list(build_callbacks(run, data, is_node_preempted))
     if data.session:
         from raylm.training.worker.session import run_session
@@ -176,7 +177,7 @@ def run_worker(
         return WorkerResult(run.step, None, None)
     try:
         run_loop(run, steps, callbacks)
-    except UnscoredError:
+    except (UnscoredError, LateDataError):
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
@@ -200,25 +201,3 @@ def _report_parameters(module: LossModule, events: EventsWriter) -> None:
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     events.write("placing the model", parameters=total, trainable_parameters=trained)
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
-
-
-def group_into_steps(
-    stream: Iterable[PackedBatch], *, micro_batches_per_step: int, start_step: int, rank: int = 0, world_size: int = 1
-) -> Iterator[Sequence[PackedBatch]]:
-    """Groups the micro-batches of a rank into steps.
-
-    Micro-batches are distributed to the ranks in turn, from the start step on. If a rank gets fewer than others in a
-    step, it also runs one without labels, because all ranks must make the same number of forward and backward passes.
-    """
-    iterator = iter(stream)
-    num_passes = math.ceil(micro_batches_per_step / world_size)
-    for step in itertools.count(start_step):
-        first_of_step = (step - start_step) * micro_batches_per_step
-        first_of_rank = first_of_step + (rank - first_of_step) % world_size
-        num_batches = len(range(first_of_rank, first_of_step + micro_batches_per_step, world_size))
-        batches = list(itertools.islice(iterator, num_batches))
-        if not batches and num_batches:
-            return
-        batch_steps = [batch.step for batch in batches]
-        assert batch_steps == [step] * num_batches, f"step {step}: {batch_steps}"
-        yield [*batches, *(make_empty_batch() for _ in range(num_passes - num_batches))]

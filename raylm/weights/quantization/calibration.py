@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from raylm.config.data import DataConfig
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, ModelError
 from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count

@@ -25,7 +25,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.evaluation.folder_loss import FolderLoss, measure_loss
 from raylm.models.export.read_back import read_back_derived

@@ -8,7 +8,7 @@ import pytest
 from raylm.config.data import DataConfig
 from raylm.data.batching.split import select_eval_sequences
 from raylm.data.estimate import estimate_dataset
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from tests.data.support import chat
 

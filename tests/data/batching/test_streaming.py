@@ -14,21 +14,23 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from raylm.data.batching.streaming import WindowedData, split_windows
+from raylm.data.tokenization.pipeline import iter_raw_tables
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data import estimate
 from raylm.data.batching import streaming
-from raylm.data.batching.streaming import WindowedData, split_windows
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, iter_raw_tables
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import ConfigError, DataError
 from raylm.runs.metrics import read_metrics
-from raylm.training.datasets import plan_order, prepare_data
+from raylm.training.datasets import prepare_data
 from raylm.training.fingerprint import compute_run_fingerprint
 from raylm.training.resolve import resolve
+from raylm.training.run_length import plan_order
 from tests import in_driver
 from tests.training.support import make_config
 

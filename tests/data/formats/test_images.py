@@ -17,8 +17,9 @@ from raylm.data.formats.images import inspect_image, load_image
 from raylm.data.formats.parse import parse_row
 from raylm.data.preview import preview_rows
 from raylm.data.schema import IMAGE_MARK, RowProblem
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 
 ASKED = f"{IMAGE_MARK}what?"

@@ -17,11 +17,12 @@ from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from tests.data.support import bot, chat, rows_of, table_of, user
 

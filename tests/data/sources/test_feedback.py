@@ -13,11 +13,12 @@ from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
 from raylm.data.sources.feedback import resolve_recorded_format
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.records import ChatRecord, RecordedCompletion, append_record
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, read_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from tests.data.traffic import Traffic
 

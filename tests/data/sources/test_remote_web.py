@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raylm.config.data import DataConfig
+from raylm.data.cache import MANIFEST
 from raylm.data.sources.files import fingerprint_file
 from raylm.data.tokenization import pipeline as store_module
-from raylm.data.tokenization.cache import MANIFEST
 from raylm.data.tokenization.report import DataReport, RejectedRow
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, LINES, ROWS, SECRET, read, stopped_by, values_of

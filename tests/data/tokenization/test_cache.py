@@ -5,11 +5,12 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from raylm.data.tokenization.pipeline import find_cache
 
 from raylm.config.data import DataConfig
+from raylm.data.cache import MANIFEST, Cache, resolve_cache_root
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.cache import MANIFEST, Cache, resolve_cache_root
-from raylm.data.tokenization.pipeline import TokenizerSource, find_cache
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from tests.data.support import at_once
 

@@ -3,8 +3,8 @@ from pathlib import Path
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.pipeline import TokenizerSource
 from raylm.data.tokenization.prompts import PromptReader
+from raylm.data.tokenization.source import TokenizerSource
 from tests.data.support import table_of
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.batching.sampler import plan_run
+from raylm.data.cache import Cache
 from raylm.data.tokenization import pipeline as store_module
-from raylm.data.tokenization.cache import Cache
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, SECRET, put

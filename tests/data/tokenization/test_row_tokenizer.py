@@ -11,8 +11,8 @@ from transformers.utils import chat_template_utils
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from tests.data.support import bot, chat, rows_of, table_of, user
 
 

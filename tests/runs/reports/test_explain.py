@@ -22,7 +22,7 @@ import raylm
 from raylm.cli.entry import main
 from raylm.config.load import dump_yaml
 from raylm.data.preview import preview_rows
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
 from raylm.runs.row_log import find_outlier_rows, find_spikes, read_trained_rows
 from raylm.runs.run_dir import RunDir

@@ -7,10 +7,11 @@ from typing import Any
 from hypothesis import strategies as st
 
 from raylm.config.data import DataConfig
+from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
-from raylm.data.tokenization.pipeline import TokenizerSource, build_row_tokenizer, read_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from tests.data.traffic import Traffic
 
 MAIL = "ann@example.org"

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.preview import preview_rows
-from raylm.data.tokenization.pipeline import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource
 from tests.serving.admission_support import PRIVATE_KEY
 from tests.serving.recording.support import MAIL, assert_rows_or_reasons, chat_requests, feedback_bodies, stored_text
 from tests.serving.servers import KEY, MODEL, Running

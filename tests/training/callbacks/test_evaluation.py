@@ -18,7 +18,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.datasets import plan_evaluation
+from raylm.training.run_length import plan_evaluation
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 ROWS = Rows()

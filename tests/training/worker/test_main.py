@@ -15,7 +15,7 @@ from raylm.errors import TrainingError
 from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.runs.metrics import METRIC_NAMES
-from raylm.training.worker.main import group_into_steps
+from raylm.training.worker.batches import group_into_steps
 from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()

@@ -1,0 +1,142 @@
+"""Files that raylm can make again, in a folder or in object storage: tokens, copies of rows, lists of pieces, and
+reference log-probabilities.
+
+A file is complete or absent, because it is renamed or uploaded in one operation. It ends with a checksum of its name
+and content, so a damaged file is never used. The cache has no manifest, and several runs can write to it at once.
+"""
+
+import hashlib
+import json
+import logging
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from raylm.errors import DataError
+from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
+
+if TYPE_CHECKING:
+    from pyarrow.fs import FileSystem
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_FOLDER = "~/.cache/raylm/data"
+FOLDER_VARIABLE = "RAYLM_DATA_CACHE"
+"""Environment variable that changes the default folder."""
+_CHECKSUM_BYTES = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Cache:
+    """A folder of the cache.
+
+    root: a folder, or a URI such as s3://bucket/prefix.
+    key: name of the folder in `root`.
+
+    It has only these names and opens the file system for each call, because Arrow's objects may contain credentials.
+    """
+
+    root: str
+    key: str
+
+    @property
+    def where(self) -> str:
+        """Location of the folder, for messages."""
+        return f"{format_path(self.root).rstrip('/')}/{self.key}"
+
+    def create(self) -> None:
+        """Creates the folder. Raises DataError."""
+        try:
+            with as_os_error():
+                filesystem, folder = self._open()
+                filesystem.create_dir(folder, recursive=True)
+        except OSError as error:
+            remedy = "Set data.cache to another folder, or to false."
+            raise DataError(format_path(self.root), f"cannot be used for the cache: {error}.", remedy) from None
+
+    def list_names(self) -> list[str]:
+        """Returns the names of all files, sorted. Raises OSError."""
+        from pyarrow.fs import FileSelector
+
+        with as_os_error():
+            filesystem, folder = self._open()
+            entries = filesystem.get_file_info(FileSelector(folder, allow_not_found=True))
+        return sorted(entry.base_name for entry in entries if entry.is_file and not entry.base_name.startswith("."))
+
+    def read(self, name: str) -> bytes | None:
+        """Returns the content of a file. None if it is absent, and after a warning if it is damaged or unreadable."""
+        filesystem, folder = self._open()
+        try:
+            with filesystem.open_input_stream(f"{folder}/{name}", compression=None) as stream:
+                stored = stream.read()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            logger.warning("%s/%s: cannot be read, so it is made again: %s", self.where, name, error)
+            return None
+        content: bytes = stored[:-_CHECKSUM_BYTES]
+        if stored[-_CHECKSUM_BYTES:] != _compute_checksum(name, content):
+            logger.warning("%s/%s: is damaged, so it is made again", self.where, name)
+            return None
+        return content
+
+    def write(self, name: str, content: bytes) -> None:
+        """Stores a file, or replaces it. Raises OSError, for example if the disk is full."""
+        stored = content + _compute_checksum(name, content)
+        with as_os_error():
+            filesystem, folder = self._open()
+            if get_scheme(self.root):
+                with filesystem.open_output_stream(f"{folder}/{name}", compression=None) as stream:
+                    stream.write(stored)
+            else:
+                Path(folder).mkdir(parents=True, exist_ok=True)
+                write_atomically(Path(folder) / name, stored)
+
+    def delete(self, name: str) -> None:
+        """Deletes a file. Raises OSError."""
+        with as_os_error():
+            filesystem, folder = self._open()
+            filesystem.delete_file(f"{folder}/{name}")
+
+    def _open(self) -> tuple["FileSystem", str]:
+        """Returns the file system, and the folder in it."""
+        filesystem, folder = resolve_filesystem(self.root)
+        return filesystem, f"{folder.rstrip('/')}/{self.key}"
+
+
+def resolve_cache_root(setting: bool | str) -> str | None:
+    """Returns the folder of the cache, or None if it is disabled. setting: the value of `data.cache`."""
+    if setting is False:
+        return None
+    if isinstance(setting, str):
+        return setting if get_scheme(setting) else str(Path(setting).expanduser().resolve())
+    return os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER)
+
+
+def compute_key(*parts: object) -> str:
+    """Returns a name for the file that some values determine. parts: JSON values, or values with a stable `str`."""
+    return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40]
+
+
+def encode_table(table: pa.Table) -> bytes:
+    """Returns a table in Arrow's streaming format, compressed."""
+    sink = pa.BufferOutputStream()
+    options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
+    with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
+        writer.write_table(table)
+    return bytes(sink.getvalue())
+
+
+def decode_table(content: bytes) -> pa.Table:
+    """Returns the table of `encode_table`."""
+    return pa.ipc.open_stream(content, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+
+
+def _compute_checksum(name: str, content: bytes) -> bytes:
+    checksum = hashlib.sha256(name.encode())
+    checksum.update(content)
+    return checksum.digest()

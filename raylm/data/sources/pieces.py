@@ -1,0 +1,142 @@
+"""Cuts dataset files into pieces: consecutive rows of about `data.piece_bytes`, named by a hash of their content.
+
+A piece is the unit of tokenizing and of the cache. The pieces of uncompressed JSON Lines are ranges of bytes, which are
+found in parallel and not copied. Other files cannot be read from the middle, so they are read once, and their rows are
+copied.
+"""
+
+import hashlib
+import io
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import BinaryIO, cast
+
+import pyarrow as pa
+
+from raylm.data.cache import decode_table, encode_table
+from raylm.data.schema import RowProblem
+from raylm.data.sources.raw_tables import build_raw_table, set_file
+from raylm.data.sources.readers import RawRow, read_line, reject_lfs_pointer, split_lines
+from raylm.errors import DataError
+from raylm.utils.filesystem import BUFFER_BYTES, as_os_error, format_path, open_random_access
+
+
+@dataclass(frozen=True, slots=True)
+class DataPiece:
+    """Consecutive rows of a file."""
+
+    file: int
+    """Index of the file."""
+    digest: str
+    """Hash of the content."""
+    num_bytes: int
+    """Size of the text."""
+    num_rows: int
+    first_index: int
+    """Index of the first row in the file."""
+    first_line: int
+    """First line of the piece, from 1. In a file without lines, the number of the first row."""
+    last_line: int
+    offset: int | None = None
+    """Position of the first byte in the file. None if the rows were copied."""
+
+    def describe(self, path: str) -> str:
+        """Returns the file and the position of the piece, for messages."""
+        return f"{format_path(path)}:{self.first_line}-{self.last_line}"
+
+
+def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) -> Iterator[DataPiece]:
+    """Yields the pieces of uncompressed JSON Lines that begin in a range of bytes. Parses no row. Raises DataError.
+
+    A line belongs to the piece in whose `piece_bytes` it begins, so the result does not depend on the ranges. Rows and
+    lines are counted from the beginning of the range. Pieces of blank lines have no rows.
+
+    start: a multiple of `piece_bytes`.
+    """
+    try:
+        with as_os_error(), open_random_access(path) as unbuffered:
+            stream = io.BufferedReader(cast(io.RawIOBase, unbuffered), min(piece_bytes, BUFFER_BYTES))
+            if start:
+                stream.seek(start - 1)
+                read_line(stream)
+            else:
+                reject_lfs_pointer(stream)
+            yield from _scan_stream(file, stream, range(start + piece_bytes, stop + piece_bytes, piece_bytes))
+    except RowProblem as problem:
+        raise DataError(format_path(path), str(problem)) from None
+    except OSError as error:
+        raise DataError(format_path(path), f"cannot be read: {error}.") from None
+
+
+def _scan_stream(file: int, stream: BinaryIO, borders: Iterable[int]) -> Iterator[DataPiece]:
+    """Yields a piece for each border: the lines that begin before it."""
+    index = 0
+    line = 1
+    for border in borders:
+        offset = stream.tell()
+        content = stream.read(max(0, border - offset))
+        if not content:
+            continue
+        if not content.endswith(b"\n"):
+            content += read_line(stream)  # of a line above MAX_ROW_BYTES, only enough to reject it
+        num_rows = sum(1 for _ in split_lines(io.BytesIO(content), first_line=2 if offset else 1))
+        num_lines = content.count(b"\n") + (not content.endswith(b"\n"))
+        yield DataPiece(file, _hash(content), len(content), num_rows, index, line, line + num_lines - 1, offset)
+        index += num_rows
+        line += num_lines
+
+
+def copy_rows(file: int, path: str, rows: Iterable[RawRow], piece_bytes: int) -> Iterator[tuple[DataPiece, bytes]]:
+    """Yields the pieces of the rows of a file, each with its content. Raises DataError if the file cannot be read."""
+    members: list[RawRow] = []
+    size = 0
+    for row in rows:
+        if row.index < 0:
+            raise DataError(format_path(path), row.problem)
+        members.append(row)
+        size += len(row.text or row.problem)
+        if size >= piece_bytes:
+            yield _build_copy(file, members, size)
+            members = []
+            size = 0
+    if members:
+        yield _build_copy(file, members, size)
+
+
+def _build_copy(file: int, rows: list[RawRow], size: int) -> tuple[DataPiece, bytes]:
+    # The rows are hashed, and not the compressed bytes, which can change with the version of Arrow.
+    text = "".join(f"{row.index} {row.line} {row.format} {row.problem} {row.text}\0" for row in rows)
+    first_line, last_line = (max(row.line, row.index + 1) for row in (rows[0], rows[-1]))
+    piece = DataPiece(file, _hash(text.encode()), size, len(rows), rows[0].index, first_line, last_line)
+    return piece, encode_table(build_raw_table(file, rows))
+
+
+def read_range(piece: DataPiece, path: str) -> bytes:
+    """Returns the content of a piece that is a range of bytes. Raises DataError if it has changed."""
+    assert piece.offset is not None
+    try:
+        with as_os_error(), open_random_access(path) as stream:
+            stream.seek(piece.offset)
+            content = bytes(stream.read(piece.num_bytes))
+    except OSError as error:
+        raise DataError(piece.describe(path), f"cannot be read: {error}.") from None
+    if _hash(content) != piece.digest:
+        raise make_change_error(piece, path)
+    return content
+
+
+def make_change_error(piece: DataPiece, path: str) -> DataError:
+    """Returns the error for a piece that its file no longer has."""
+    return DataError(piece.describe(path), "has changed since the run started.", "Restore the file.")
+
+
+def parse_piece(piece: DataPiece, content: bytes) -> pa.Table:
+    """Returns the rows of a piece as RAW_SCHEMA."""
+    if piece.offset is None:
+        return set_file(decode_table(content), piece.file)
+    rows = split_lines(io.BytesIO(content), first_index=piece.first_index, first_line=piece.first_line)
+    return build_raw_table(piece.file, list(rows))
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:32]

@@ -1,0 +1,76 @@
+"""Selects the rows of dataset files with `data.sample` and `data.max_rows`, and collects them in Arrow tables."""
+
+import random
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+import numpy as np
+import pyarrow as pa
+
+from raylm.config.data import DataConfig
+from raylm.data.sources.readers import RawRow, read_rows
+from raylm.data.sources.resolve import SourceFile
+
+RAW_SCHEMA = pa.schema(
+    [
+        ("file", pa.int32()),
+        ("index", pa.int64()),
+        ("line", pa.int64()),
+        ("text", pa.large_string()),
+        ("format", pa.string()),
+        ("problem", pa.large_string()),
+    ]
+)
+"""Rows as they are read (`RawRow`). `file` is the index of the file."""
+BATCH_ROWS = 1024
+"""Maximum number of rows that are tokenized together."""
+_BATCH_BYTES = 8 * 2**20
+
+
+def read_files(
+    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, seed: int
+) -> Iterator[pa.Table]:
+    """Yields the selected rows of files as RAW_SCHEMA, in batches. The last batch of a file can be empty."""
+    for file_index, rows in select_rows(file_indices, files, config, seed):
+        batch: list[RawRow] = []
+        size = 0
+        for row in rows:
+            batch.append(row)
+            size += len(row.text or "")
+            if len(batch) == BATCH_ROWS or size > _BATCH_BYTES:
+                yield build_raw_table(file_index, batch)
+                batch = []
+                size = 0
+        yield build_raw_table(file_index, batch)
+
+
+def select_rows(
+    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, seed: int
+) -> Iterator[tuple[int, Iterator[RawRow]]]:
+    """Yields the index of each file with its selected rows, which must be read before the next file.
+
+    `data.sample` selects by the seed and the index of the file. `data.max_rows` limits the rows of each dataset.
+    """
+    num_rows: Counter[int] = Counter()
+
+    def select(file_index: int) -> Iterator[RawRow]:
+        file = files[file_index]
+        draw = random.Random(f"{seed} {file_index}").random
+        sampled = (row for row in read_rows(file.path, file.options) if row.text is None or draw() < config.sample)
+        for row in islice(sampled, config.max_rows and config.max_rows - num_rows[file.source]):
+            num_rows[file.source] += 1
+            yield row
+
+    return ((file_index, select(file_index)) for file_index in file_indices)
+
+
+def build_raw_table(file: int, rows: Sequence[RawRow]) -> pa.Table:
+    """Returns rows as RAW_SCHEMA. file: index of their file."""
+    columns = {name: [getattr(row, name) for row in rows] for name in RAW_SCHEMA.names[1:]}
+    return pa.table({"file": np.full(len(rows), file), **columns}, schema=RAW_SCHEMA)
+
+
+def set_file(table: pa.Table, file: int) -> pa.Table:
+    """Returns stored rows with the index that their file has in this run."""
+    return table.set_column(0, RAW_SCHEMA.field("file"), pa.array(np.full(table.num_rows, file, np.int32)))

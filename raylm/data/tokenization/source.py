@@ -1,0 +1,69 @@
+"""Loads the tokenizer and the chat templates with which the rows of dataset files are tokenized."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raylm.config.data import DataConfig
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.resolve import AUTO, load_chat_template
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.errors import ModelError
+from raylm.models.tokenizer import load_processor, load_tokenizer
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase, ProcessorMixin
+
+
+@dataclass(frozen=True, slots=True)
+class TokenizerSource:
+    """Location of the tokenizer, from which workers load it. name: name of the model, for messages."""
+
+    folder: str
+    name: str
+    revision: str | None = None
+    trust_remote_code: bool = False
+
+    def load(self) -> "PreTrainedTokenizerBase":
+        """Returns the tokenizer."""
+        return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
+
+    def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
+        """Returns the processor of a vision-language model, or the tokenizer of another model."""
+        return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
+
+
+def build_row_tokenizer(
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    source: TokenizerSource,
+    tokenizer: "PreTrainedTokenizerBase | None" = None,
+    *,
+    text_only: bool = False,
+) -> RowTokenizer:
+    """Returns the tokenizer of the rows of these files. Raises DataError and ModelError if a template is not supported.
+
+    tokenizer: the tokenizer of `source`, if it is already loaded.
+    text_only: whether to reject rows with images.
+    """
+    if tokenizer is None:
+        tokenizer = source.load()
+    processor_loader = None if text_only else source.load_processor
+    return RowTokenizer(tokenizer, config, files, load_templates(files, config, source, tokenizer), processor_loader)
+
+
+def load_templates(
+    files: Sequence[SourceFile], config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
+) -> list[ChatTemplate | None]:
+    """Returns the template of each file."""
+    names = [file.template or config.template for file in files]
+    templates: dict[str, ChatTemplate | None] = {}
+    for name in set(names):
+        try:
+            templates[name] = load_chat_template(name, tokenizer, source.name, config.template_options)
+        except ModelError:
+            if name != AUTO:
+                raise
+            templates[name] = None  # plain text needs no template; conversations are rejected one by one
+    return [templates[name] for name in names]

@@ -1,0 +1,243 @@
+"""Reads the tokens of a window (data/sources/windows.py): from the cache, or with Ray Data.
+
+The cache has one file per piece, so a new mix of datasets or an appended row keeps the other files. Only the process
+that reads windows uses the cache: the driver, or the feeder on its node (training/feeder.py). Its memory is a few
+windows for any size of the data.
+"""
+
+import logging
+import math
+import tempfile
+import threading
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
+from raylm.data.sources.index import READ_THREADS, PieceSource
+from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.raw_tables import set_file
+from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.windows import PiecePart, assign_windows
+from raylm.data.tokenization.piece_tokenizer import (
+    PieceTokenizer,
+    PieceTokens,
+    PromptOptions,
+    TokenizerSettings,
+    tokenize_in_tasks,
+)
+from raylm.data.tokenization.report import DataReport, make_table
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.table import TokenTable
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+
+logger = logging.getLogger(__name__)
+
+_MAX_CONCURRENT_WINDOWS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class WindowedDataset:
+    """Datasets that are divided into windows. It contains no tokens, and can be sent to another process.
+
+    pieces: in the order of the files.
+    keys: for each file, the part of the names in the cache that does not depend on the piece.
+    cache: for tokens. None if they are not cached.
+    """
+
+    sources: tuple[SourceConfig, ...]
+    piece_source: PieceSource
+    pieces: list[DataPiece]
+    windows: list[list[PiecePart]]
+    settings: TokenizerSettings
+    keys: tuple[str, ...]
+    cache: Cache | None
+
+    def digest_source(self, source: int) -> str:
+        """Returns a digest of the text of a dataset. source: its index in `sources`."""
+        files = self.settings.files
+        return compute_key([piece.digest for piece in self.pieces if files[piece.file].source == source])
+
+
+def open_dataset(
+    sources: Sequence[SourceConfig],
+    files: Sequence[SourceFile],
+    config: DataConfig,
+    source: TokenizerSource,
+    *,
+    seed: int,
+    scratch: Path,
+    prompts: PromptOptions | None = None,
+    in_one_window: bool = False,
+) -> WindowedDataset:
+    """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing. Raises DataError and ModelError.
+
+    files: those of `sources`.
+    seed, scratch: see PieceSource. The seed also selects the windows.
+    prompts: set if the rows are read as prompts. They are not cached, because their tokens name the path of the file.
+    in_one_window: whether to ignore `data.window_bytes`.
+    """
+    count_unused_records(files)
+    root = resolve_cache_root(config.cache)
+    config = config.model_copy(update={"cache": root or False})  # for processes with another working directory
+    tokenizer = source.load()
+    settings = TokenizerSettings(tuple(files), config, source, None if source.trust_remote_code else tokenizer, prompts)
+    cache = Cache(root, "tokens") if root and not prompts else None
+    keys: tuple[str, ...] = ()
+    if cache:
+        cache.create()
+        keys = settings.compute_keys(tokenizer)
+    piece_source = PieceSource(tuple(files), config, seed, scratch)
+    pieces = piece_source.list_pieces()
+    window_bytes = None if in_one_window else config.window_bytes
+    windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=seed)
+    return WindowedDataset(tuple(sources), piece_source, pieces, windows, settings, keys, cache)
+
+
+def tokenize_files(
+    sources: Sequence[SourceConfig],
+    config: DataConfig,
+    source: TokenizerSource,
+    *,
+    seed: int = 0,
+    files: Sequence[SourceFile] = (),
+    prompts: PromptOptions | None = None,
+) -> tuple[TokenTable, DataReport]:
+    """Returns all rows of datasets as one window, in the order of the files. Evaluation reads its rows in this way.
+
+    Problems of rows are in the report. Raises DataError if a file cannot be read.
+
+    files: the files of the datasets, if they are already listed.
+    """
+    files = files or list_files(sources)
+    with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
+        dataset = open_dataset(
+            sources, files, config, source, seed=seed, scratch=Path(scratch), prompts=prompts, in_one_window=True
+        )
+        return WindowReader(dataset, "raylm-eval").read(0)
+
+
+class WindowReader:
+    """Returns the tokens of windows. Several threads can use it. Needs Ray if more than one piece is not cached."""
+
+    def __init__(self, dataset: WindowedDataset, name: str, *, is_background: bool = False) -> None:
+        """name: of its executions in Ray's dashboard, before the number of the window.
+        is_background: whether workers train at the same time (see `stream_tasks`).
+        """
+        self._dataset = dataset
+        self._name = name
+        self._is_background = is_background
+        self._lock = threading.Lock()
+        self._has_warned = False
+        self.num_tokenized = 0
+        """Number of pieces that were not in the cache so far."""
+
+    def read(self, number: int) -> tuple[TokenTable, DataReport]:
+        """Returns the usable sequences of a window in the order of the files, and the counts of all its rows.
+
+        Problems of rows are in the report. Raises DataError if a file cannot be read or has changed.
+        """
+        dataset = self._dataset
+        parts = dataset.windows[number]
+        tables = self._read_cached([part.piece for part in parts])
+        missing = [part.piece for part in parts if part.piece not in tables]
+        if parts and not missing and number == 0 and dataset.cache:
+            logger.info("reading tokenized rows from the cache %s", dataset.cache.where)
+        for tokens in self._tokenize(missing, number):
+            self._store(tokens)
+            tables[tokens.piece] = decode_table(tokens.encoded)
+        blocks = [_select_part(tables[part.piece], part) for part in parts]
+        prompts = dataset.settings.prompts
+        return make_table(blocks, dataset.settings.files, dataset.sources, prompts.use if prompts else None)
+
+    def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
+        """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work."""
+        import ray
+
+        windows = self._dataset.windows
+        num_cpus = ray.cluster_resources().get("CPU", 1)
+        num_threads = min(_MAX_CONCURRENT_WINDOWS, 1 + math.floor(2 * num_cpus / max(1, len(windows[0]))))
+        pending: deque[Future[tuple[TokenTable, DataReport]]] = deque()
+        with ThreadPoolExecutor(num_threads, "raylm-windows") as threads:
+            for number in range(first, len(windows)):
+                pending.append(threads.submit(self.read, number))
+                if len(pending) == num_threads:
+                    yield pending.popleft().result()
+            while pending:
+                yield pending.popleft().result()
+
+    def is_quick(self, number: int) -> bool:
+        """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
+        pieces = [part.piece for part in self._dataset.windows[number]]
+        cached = self._read_cached(pieces)
+        return self._is_small([piece for piece in pieces if piece not in cached])
+
+    def _read_cached(self, pieces: Sequence[DataPiece]) -> dict[DataPiece, pa.Table]:
+        cache = self._dataset.cache
+        if cache is None:
+            return {}
+
+        def read(piece: DataPiece) -> pa.Table | None:
+            encoded = cache.read(self._get_name(piece))
+            return None if encoded is None else decode_table(encoded)
+
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            tables = zip(pieces, threads.map(read, pieces), strict=True)
+            return {piece: table for piece, table in tables if table is not None}
+
+    def _is_small(self, pieces: Sequence[DataPiece]) -> bool:
+        """Returns whether tokenizing the pieces takes less time than the start of a process."""
+        return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= self._dataset.settings.config.piece_bytes
+
+    def _tokenize(self, pieces: Sequence[DataPiece], number: int) -> Iterator[PieceTokens]:
+        """Yields the tokens of pieces of a window, in any order."""
+        contents = list(zip(pieces, self._dataset.piece_source.read_contents(pieces), strict=True))
+        with self._lock:
+            self.num_tokenized += len(pieces)
+            if self._is_small(pieces):
+                return iter([self._tokenizer.tokenize(piece, content) for piece, content in contents])
+            settings = self._settings
+        return tokenize_in_tasks(settings, contents, name=f"{self._name}-{number}", is_background=self._is_background)
+
+    def _store(self, tokens: PieceTokens) -> None:
+        """Writes tokens to the cache. If the disk is full, the run continues without it."""
+        cache = self._dataset.cache
+        if cache is None or tokens.has_images:
+            return
+        try:
+            cache.write(self._get_name(tokens.piece), tokens.encoded)
+        except OSError as error:
+            if not self._has_warned:
+                logger.warning("%s: cannot write the cache, so these rows are tokenized again: %s", cache.where, error)
+            self._has_warned = True
+
+    def _get_name(self, piece: DataPiece) -> str:
+        """Returns the name of the tokens of a piece in the cache. They contain the positions of their rows."""
+        return compute_key(self._dataset.keys[piece.file], piece.digest, piece.first_index, piece.first_line)
+
+    @cached_property
+    def _tokenizer(self) -> PieceTokenizer:
+        return PieceTokenizer(self._dataset.settings)
+
+    @cached_property
+    def _settings(self) -> "ObjectRef[TokenizerSettings]":
+        import ray
+
+        return ray.put(self._dataset.settings)
+
+
+def _select_part(table: pa.Table, part: PiecePart) -> pa.Table:
+    """Returns the sequences of some rows of a piece. A row can have several."""
+    row_starts = np.flatnonzero(np.diff(np.asarray(table["index"]), prepend=-1, append=-1))
+    start, stop = row_starts[[part.start, part.stop]]
+    return set_file(table.slice(start, stop - start), part.piece.file)

@@ -1,0 +1,177 @@
+"""The feeder: an actor on the node of the driver that prepares the windows after the first one, while the run trains.
+
+A worker asks for the next window when it begins one. The feeder reads it (data/tokenization/window_reader.py), checks,
+shuffles and packs it once for all workers, and keeps it in the object store of its own node. So a lost node takes no
+window with it. A window depends only on its epoch and its number, so the feeder has no state that a restart would lose.
+"""
+
+import asyncio
+import json
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial, reduce
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.reader import FetchWindow
+from raylm.data.batching.sampler import Window, WindowStart
+from raylm.data.batching.split import HeldOutRows
+from raylm.data.tokenization.report import DataReport, describe_bad_ratio
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader
+from raylm.errors import DataError
+from raylm.runs.run_dir import REJECTED_FILE, RunDir
+from raylm.runs.worker_log import log_actor_to_events
+from raylm.training.datasets import EXECUTION_NAME, PreparedData, check_window, remove_held_out
+from raylm.training.job import WorkerJob
+from raylm.training.run_length import get_packing_options
+from raylm.utils.cluster import get_results, quiet_ray, start_actor
+from raylm.utils.files import write_atomically
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
+
+_NUM_KEPT = 3
+"""Number of windows that the feeder keeps: the current one, the next one, and one for ranks that are behind."""
+_MAX_RETRIES = 3
+_SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
+
+
+@dataclass(frozen=True, slots=True)
+class FeederJob:
+    """What the feeder needs.
+
+    first_report: the counts of the first window. None if the driver has already counted and checked all windows.
+    """
+
+    config: TrainConfig
+    run: RunDir
+    dataset: WindowedDataset
+    held_out: HeldOutRows | None
+    first_report: DataReport | None
+
+
+class WindowPlanner:
+    """Reads, checks, shuffles and packs windows. Stores the report of each window that the driver has not read."""
+
+    def __init__(self, job: FeederJob) -> None:
+        self._job = job
+        self._reader = WindowReader(job.dataset, EXECUTION_NAME, is_background=True)
+        self._reports = _read_reports(job.run.windows)
+
+    def prepare(self, epoch: int, number: int) -> Window:
+        """Returns a window. Raises DataError if a file has changed, and for rows that stop the run."""
+        job = self._job
+        table, report = remove_held_out(*self._reader.read(number), job.held_out)
+        if job.first_report and number:
+            self._save_report(number, report)
+        check_window(job.config, report, _SKIP_ROW)
+        if job.first_report:
+            reports = (report for earlier, report in self._reports.items() if earlier <= number)
+            self._check_total(reduce(DataReport.add, reports, job.first_report))
+        plan = get_packing_options(job.config).plan_window(table.lengths, table.weights, epoch=epoch, window=number)
+        return Window(table, plan)
+
+    def _save_report(self, number: int, report: DataReport) -> None:
+        folder = self._job.run.windows
+        folder.mkdir(exist_ok=True)
+        report.write_rejected(folder / f"{number:06d}-{REJECTED_FILE}")
+        write_atomically(folder / f"{number:06d}.json", json.dumps(report.summarize()))
+        self._reports[number] = DataReport.from_summary(report.summarize())  # without the rejected rows
+
+    def _check_total(self, total: DataReport) -> None:
+        """Raises DataError if too many of the rows so far cannot be used."""
+        problem = describe_bad_ratio(total.used, total.rejected_by_reason, self._job.config.data.max_bad_ratio)
+        if problem:
+            rejected = self._job.run.path / REJECTED_FILE
+            raise DataError("data.train", problem, f"See {rejected}. To skip these rows, raise data.max_bad_ratio.")
+
+
+class Feeder:
+    """The actor. It prepares one window at a time, and responds to all workers meanwhile.
+
+    It gets its job with each call, because Ray may lose large arguments of a constructor before a restart.
+    """
+
+    def __init__(self) -> None:
+        quiet_ray()
+        self._planner: WindowPlanner | None = None
+        self._thread = ThreadPoolExecutor(1, "raylm-feeder")
+        self._windows: dict[tuple[int, int], Future[ObjectRef[Window]]] = {}
+
+    async def get(self, job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> "list[ObjectRef[Window]]":
+        """Returns the reference of a window. Raises DataError. References are in lists, so that Ray does not resolve
+        them."""
+        key = (epoch, number)
+        future = self._windows.pop(key, None) or self._thread.submit(self._publish, job[0], epoch, number)
+        self._windows[key] = future
+        if len(self._windows) > _NUM_KEPT:
+            del self._windows[next(iter(self._windows))]
+        try:
+            return [await asyncio.shield(asyncio.wrap_future(future))]  # other workers wait for the same future
+        finally:
+            if future.done() and not isinstance(future.exception(), DataError | None):  # a restart may succeed
+                self._windows.pop(key, None)
+
+    def _publish(self, job_reference: "ObjectRef[FeederJob]", epoch: int, number: int) -> "ObjectRef[Window]":
+        import ray
+
+        if self._planner is None:
+            job = ray.get(job_reference)
+            log_actor_to_events(job.run.path, "feeder")
+            self._planner = WindowPlanner(job)
+        return ray.put(self._planner.prepare(epoch, number))
+
+
+@contextmanager
+def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
+    """Runs a feeder on this node until the block ends, and yields the function with which workers fetch windows.
+
+    It prepares its first window while the workers load the model. Ray restarts it if its process is lost.
+    """
+    import ray
+
+    first_report = None if data.is_fully_read else data.report
+    references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report))]
+    node = ray.get_runtime_context().get_node_id()
+    feeder = start_actor(node, Feeder, max_restarts=-1, max_task_retries=_MAX_RETRIES)
+    try:
+        start = max(job.read_window_start(), WindowStart(window=1))  # the driver has the first window
+        feeder.get.remote(references, start.epoch, start.window)
+        yield partial(_fetch_window, feeder, references)
+    finally:
+        ray.kill(feeder)
+
+
+def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> Window:
+    """Returns a window from the feeder. Raises DataError, and errors of Ray if the feeder is lost repeatedly."""
+    import ray
+
+    def fetch() -> Window:
+        (references,) = get_results([feeder.get.remote(job, epoch, number)])
+        window: Window = ray.get(references[0])
+        return window
+
+    for _ in range(_MAX_RETRIES):
+        with suppress(ray.exceptions.ObjectLostError):  # the feeder was lost after its response
+            return fetch()
+    return fetch()
+
+
+def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
+    """Returns the counts of all windows that the attempts of a run have read. Appends the rejected rows of the feeder
+    to those of the driver, so each attempt calls it once. first_report: that of the first window."""
+    for path in sorted(run.windows.glob(f"*-{REJECTED_FILE}")):
+        with path.open("rb") as rows, (run.path / REJECTED_FILE).open("ab") as all_rows:
+            shutil.copyfileobj(rows, all_rows)
+    return reduce(DataReport.add, _read_reports(run.windows).values(), first_report)
+
+
+def _read_reports(folder: Path) -> dict[int, DataReport]:
+    """Returns the stored counts of windows by their number."""
+    paths = sorted(folder.glob("[0-9]*.json"))
+    return {int(path.stem): DataReport.from_summary(json.loads(path.read_text())) for path in paths}

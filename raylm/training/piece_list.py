@@ -1,0 +1,46 @@
+"""The list of pieces in a run directory, with which a refused resume names the rows that have changed."""
+
+import json
+from contextlib import suppress
+from itertools import zip_longest
+from pathlib import Path
+
+from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.runs.run_dir import PIECES_FILE
+from raylm.utils.files import write_atomically
+
+
+def write_piece_list(folder: Path, dataset: WindowedDataset) -> None:
+    """Writes the position and the digest of each piece of the training data."""
+    content = {"piece_bytes": dataset.settings.config.piece_bytes, "pieces": _describe_pieces(dataset)}
+    write_atomically(folder / PIECES_FILE, json.dumps(content))
+
+
+def describe_changed_piece(run_dir: Path, dataset: WindowedDataset) -> str:
+    """Returns a sentence that names the first piece in which data differ from those of an earlier run. Empty if there
+    is none, or no list to compare with."""
+    with suppress(OSError, ValueError, KeyError):
+        content = json.loads((run_dir / PIECES_FILE).read_text())
+        if content["piece_bytes"] == dataset.settings.config.piece_bytes:
+            return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
+    return ""
+
+
+def _describe_first_difference(earlier: list[list[str]], current: list[list[str]]) -> str:
+    for before, now in zip_longest(earlier, current):
+        if now is None:
+            return f"The rows {before[0]} are missing."
+        if before is None:
+            return f"The rows {now[0]} are new."
+        if before[1] != now[1]:
+            is_same_file = Path(before[0].rpartition(":")[0]).name == Path(now[0].rpartition(":")[0]).name
+            if is_same_file:
+                return f"The first change is in {now[0]}."
+            return f"The rows {now[0]} are in the place of {before[0]}."
+    return ""
+
+
+def _describe_pieces(dataset: WindowedDataset) -> list[list[str]]:
+    """Returns the position and the digest of each piece."""
+    files = dataset.settings.files
+    return [[piece.describe(files[piece.file].path), piece.digest] for piece in dataset.pieces]

@@ -1,0 +1,206 @@
+"""The order and the number of steps of a run: planned from the first window, counted, or estimated."""
+
+import logging
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.packing import EpochPlan
+from raylm.data.batching.sampler import BatchOrder, PackingOptions, plan_run
+from raylm.data.tokenization.table import SourceWeights, TokenTable
+from raylm.errors import DataError
+from raylm.utils.filesystem import format_path
+from raylm.utils.formatting import format_count
+
+if TYPE_CHECKING:
+    from raylm.data.estimate import DatasetEstimate
+
+logger = logging.getLogger(__name__)
+
+FEW_STEPS = 10
+"""Runs with fewer steps get a warning."""
+SAMPLE_SEQUENCES = 65_536
+"""Maximum number of sequences that are packed for an estimate. Packing a million takes seconds per epoch."""
+_SAFETY_FACTOR = 2
+"""With `max_steps` and `num_epochs`, the steps are not counted if the epochs seem to have this many times more."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepEstimate:
+    """The length of a run, estimated from a sample of its data."""
+
+    steps_per_epoch: tuple[int, ...]
+    num_steps: int
+    tokens_per_step: int
+
+
+def get_packing_options(config: TrainConfig) -> PackingOptions:
+    """Returns the settings that shuffle and pack the training rows."""
+    packing = config.data.packing and not config.objective.is_online  # a row is a prompt
+    return PackingOptions(config.packed_length, packing, config.data.shuffle, config.run.seed)
+
+
+def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights | None) -> BatchOrder:
+    """Plans the order of training data that have one window.
+
+    lengths: number of tokens of each sequence.
+    weights: how often an epoch uses each sequence.
+    """
+    return plan_run(
+        lengths,
+        get_packing_options(config),
+        num_epochs=config.training.max_epochs,
+        global_batch_size=config.training.global_batch_size,
+        max_steps=config.training.max_steps,
+        weights=weights,
+    )
+
+
+def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int, scale: float) -> BatchOrder | None:
+    """Plans a run of `training.max_steps` over several windows from the first one. Returns None if its epochs may end
+    earlier, so that their steps must be counted.
+
+    scale: estimated number of training sequences in all windows, per sequence of `table`.
+    """
+    training = config.training
+    if not training.max_steps:
+        return None
+    plan = get_packing_options(config).plan_window(table.lengths, table.weights, epoch=0)
+    epoch_steps = math.ceil(plan.num_packed_sequences * scale / training.global_batch_size)
+    if not epoch_steps or epoch_steps * (training.num_epochs or math.inf) < _SAFETY_FACTOR * training.max_steps:
+        return None
+    return BatchOrder(
+        epochs=(plan,),
+        global_batch_size=training.global_batch_size,
+        num_steps=training.max_steps,
+        steps_per_epoch=(epoch_steps,) * math.ceil(training.max_steps / epoch_steps),
+        num_windows=num_windows,
+        is_estimated=True,
+        num_epochs=training.num_epochs,
+    )
+
+
+class StepCounter:
+    """Counts the steps of a run over several windows, which it gets one after the other."""
+
+    def __init__(self, config: TrainConfig, table: TokenTable) -> None:
+        """table: the first window."""
+        self._training = config.training
+        self._options = get_packing_options(config)
+        self._first_plan = self._options.plan_window(table.lengths, table.weights, epoch=0)
+        self._num_packed = np.zeros(config.training.num_epochs or 1, np.int64)
+        self._num_windows = 0
+        self.add(table)
+
+    def add(self, table: TokenTable) -> None:
+        """Counts the packed sequences of the next window in each epoch."""
+        for epoch in range(len(self._num_packed)):
+            plan = self._options.plan_window(table.lengths, table.weights, epoch=epoch, window=self._num_windows)
+            self._num_packed[epoch] += plan.num_packed_sequences
+        self._num_windows += 1
+
+    def build_order(self) -> BatchOrder:
+        """Returns the order of the run, after its last window."""
+        training = self._training
+        steps_per_epoch: Sequence[int] = [math.ceil(count / training.global_batch_size) for count in self._num_packed]
+        num_steps = min(sum(steps_per_epoch), training.max_steps or sum(steps_per_epoch))
+        is_open_ended = bool(training.max_steps and num_steps and not training.num_epochs)
+        if is_open_ended:  # the first window was empty, so the steps could not be estimated from it
+            num_steps = training.max_steps or 0
+            steps_per_epoch = [steps_per_epoch[0]] * math.ceil(num_steps / steps_per_epoch[0])
+        return BatchOrder(
+            epochs=(self._first_plan,),
+            global_batch_size=training.global_batch_size,
+            num_steps=num_steps,
+            steps_per_epoch=tuple(steps_per_epoch),
+            num_windows=self._num_windows,
+            num_epochs=training.num_epochs,
+        )
+
+
+def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> BatchOrder:
+    """Plans one pass over each evaluation set: epoch k of the plan is set k.
+
+    lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
+    usable rows.
+    """
+    data_config = config.data
+    micro_batch_size = config.training.micro_batch_size
+    options = PackingOptions(config.packed_length, data_config.packing, shuffle=False, seed=0)
+    epochs = []
+    for set_index in range(len(data_config.eval) or 1):
+        sequences = np.flatnonzero(sets == set_index)
+        if not len(sequences):
+            where = f"data.eval: {format_path(data_config.eval[set_index].path)}"
+            raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
+        epoch = options.plan_window(lengths[sequences], None, epoch=0)
+        epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
+    num_batches = tuple(math.ceil(epoch.num_packed_sequences / micro_batch_size) for epoch in epochs)
+    return BatchOrder(tuple(epochs), micro_batch_size, sum(num_batches), num_batches)
+
+
+def describe_steps(order: BatchOrder, table: TokenTable) -> str:
+    """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step. table:
+    the first window."""
+    examples = format_count(round(order.compute_mean_per_step(np.ones(len(table.lengths)))), "example")
+    epoch_length = format_count(order.steps_per_epoch[0], "step")
+    if order.is_estimated:
+        epoch_length = f"about {epoch_length}"
+    return f"an epoch has {epoch_length} of about {examples}, the run has {format_count(order.num_steps, 'step')}"
+
+
+def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
+    """Warns if the run has few steps, or a longer warm-up."""
+    training = config.training
+    warmup = config.schedule.warmup_steps
+    steps = format_count(num_steps, "step")
+    if num_steps < (training.max_steps or 0):
+        logger.warning(
+            "The run has only %s, not training.max_steps=%d, because of training.num_epochs=%d. Remove num_epochs to "
+            "train longer.",
+            steps,
+            training.max_steps,
+            training.max_epochs,
+        )
+    elif num_steps < FEW_STEPS and training.max_steps is None:
+        logger.warning(
+            "The run has only %s, so the model learns little. Lower training.global_batch_size (%d), or raise "
+            "training.num_epochs (%d).",
+            steps,
+            training.global_batch_size,
+            training.max_epochs,
+        )
+    if warmup > num_steps:
+        logger.warning(
+            "schedule.warmup_steps=%d is longer than the run (%s), so the learning rate reaches only %.0f %% of its "
+            "peak. Set schedule.warmup_steps=0 and schedule.warmup_ratio=0.1.",
+            warmup,
+            steps,
+            100 * num_steps / warmup,
+        )
+
+
+def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstimate:
+    """Estimates the length of a run by packing a sample of its sequences."""
+    lengths = sample.table.lengths
+    weights = sample.table.weights
+    training = config.training
+    if sample.exact or (sample.scale == 1 and len(lengths) <= SAMPLE_SEQUENCES):
+        order = plan_order(config, lengths, weights)
+        return StepEstimate(order.steps_per_epoch, order.num_steps, round(order.compute_mean_per_step(lengths)))
+    chosen = np.linspace(0, len(lengths) - 1, min(len(lengths), SAMPLE_SEQUENCES)).astype(np.int64)
+    scale = sample.num_sequences / len(chosen)
+    lengths = lengths[chosen]
+    weights = replace(weights, sources=weights.sources[chosen])
+    epoch = get_packing_options(config).plan_window(lengths, weights, epoch=0)
+    epoch_steps = math.ceil(round(epoch.num_packed_sequences * scale) / training.global_batch_size)
+    num_steps = epoch_steps * training.max_epochs
+    if training.max_steps:
+        num_steps = min(num_steps, training.max_steps)
+    num_epochs = math.ceil(num_steps / epoch_steps)
+    tokens_per_step = round(lengths[epoch.sequences].sum() * scale / epoch_steps)
+    return StepEstimate((epoch_steps,) * num_epochs, num_steps, tokens_per_step)
