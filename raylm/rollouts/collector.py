@@ -134,7 +134,6 @@ class RolloutCollector:
         self._policy_gradient = config.objective.policy_gradient
         self._folder = folder
         self._steps = steps
-        self._order = steps.order
         self._has_engines = bool(engines)
         self._evaluation = evaluation
         self._attempt = attempt
@@ -184,13 +183,15 @@ class RolloutCollector:
         with self._measure("weights"):
             self._engines.load(weights)
         first_step = number * self._rollout_config.steps_per_generation
-        steps = range(first_step, min(first_step + self._rollout_config.steps_per_generation, self._order.num_steps))
+        steps = range(
+            first_step, min(first_step + self._rollout_config.steps_per_generation, self._steps.order.num_steps)
+        )
         recorded_table = self.read_recorded(number)
         missing = [step for step in steps if step not in recorded_table["step"].to_pylist()]
         indices: list[tuple[int, int]] = []
         prompts: list[Prompt] = []
         for step in missing:
-            batch = self._steps.get_batch(step, 0, self._order.global_batch_size)
+            batch = self._steps.get_batch(step, 0, self._steps.order.global_batch_size)
             indices += [(step, index) for index in batch.rows.tolist()]
             prompts += fetch_prompts(batch.table, batch.rows.tolist())
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -251,7 +252,7 @@ class RolloutCollector:
         with self._measure("generation"):
             groups = self._generate(prompts, keys, weights, self._folder / f"partial-{number:06d}-{digest}.jsonl")
         with self._measure("rewards"):
-            state = TrainerState(number * self._rollout_config.steps_per_generation, self._order.num_steps)
+            state = TrainerState(number * self._rollout_config.steps_per_generation, self._steps.order.num_steps)
             combined_scores = self._score(prompts, groups, state)
         return [self._to_rows(*group) for group in zip(prompts, groups, combined_scores, strict=True)]
 

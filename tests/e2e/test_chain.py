@@ -14,7 +14,6 @@ import pytest
 import yaml
 from openai import OpenAI
 
-from raylm.data.tokenization.pipeline import SMALL_BYTES
 from raylm.runs.metrics import read_events
 from tests.conftest import command_line, is_running
 from tests.ports import free_port
@@ -23,21 +22,21 @@ from tests.waiting import wait_until
 
 RAYLM = str(Path(sys.executable).with_name("raylm"))
 COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}
-NUM_ROWS = 12_000
+NUM_ROWS = 600
 
 
 def write_training(folder: Path) -> Path:
-    """Writes a model, a dataset that is large enough for Ray Data, and the configuration, whose path is returned."""
+    """Writes a model, a dataset of three windows that Ray Data tokenizes, and the configuration, whose path is
+    returned."""
     rows = [
         {"messages": [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]}
         for prompt, completion in COMPLETIONS.items()
     ]
     data = folder / "data.jsonl"
     data.write_text("".join(json.dumps(rows[number % len(rows)]) + "\n" for number in range(NUM_ROWS)))
-    assert data.stat().st_size > SMALL_BYTES
     config = {
         "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128))},
-        "data": {"train": str(data), "max_seq_len": 256},
+        "data": {"train": str(data), "max_seq_len": 256, "piece_bytes": 4096, "window_bytes": 24_000},
         "run": {"dir": str(folder / "run")},
         "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 2, "precision": "fp32"},
         "deepspeed": {"stage": 3},
@@ -61,8 +60,10 @@ def test_a_server_generates_what_two_workers_with_zero_3_have_trained(tmp_path: 
     done = subprocess.run([RAYLM, "train", str(write_training(tmp_path)), "--json"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
     result = json.loads(done.stdout.splitlines()[-1])
-    assert (result["steps"], result["data"]["used"]) == (40, NUM_ROWS)
-    assert any("MapBatches" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log"))
+    assert (result["steps"], result["data"]["num_windows"], result["data"]["used"]) == (40, 3, NUM_ROWS)
+    assert any(
+        "FlatMap(tokenize_piece)" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log")
+    )
     assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {2}
     assert "<tr><th>strategy</th><td>deepspeed" in Path(result["report"]).read_text()
 

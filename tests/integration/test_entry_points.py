@@ -10,7 +10,7 @@ import json
 import math
 import shutil
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -95,12 +95,19 @@ CONFIGURATIONS = {
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
 }
+WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
+"""Divides each file of 12 rows into at least two windows."""
+for name in ("sft", "dpo", "kto", "grpo", "images"):
+    CONFIGURATIONS[f"{name}_windows"] = replace(
+        CONFIGURATIONS[name], train_only={**CONFIGURATIONS[name].train_only, **WINDOWS}
+    )
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ENTRY_POINTS,
     ("sft", 2): ("train", "resume", "replay", "explain"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain", "train_session_train"),
+    ("dpo_windows", 1): ("train", "resume", "explain"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
     ("agent", 1): ("train", "replay", "explain", "session", "train_session_train"),
@@ -193,7 +200,9 @@ def check_train(case: Case, folder: Path) -> None:
     assert list(norms) == [1, 2, 3, 4]
     assert all(0 < norm < math.inf for norm in norms.values())
     card = (case.run / "export/README.md").read_text()
-    assert f"{Path(case.data).name}: 12 rows, digest" in card
+    has_windows = WINDOWS.items() <= case.configuration.train_only.items()
+    assert (result.data["num_windows"] > 1) == has_windows
+    assert f"{Path(case.data).name}: {'read in windows' if has_windows else '12 rows'}, digest" in card
     for path in list_model_files(case.run / "export"):  # which --push uploads
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])

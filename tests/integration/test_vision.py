@@ -14,8 +14,8 @@ from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
-from raylm.data.batching.reader import iter_planned_batches
-from raylm.data.batching.sampler import plan_run
+from raylm.data.batching.reader import StepReader
+from raylm.data.batching.sampler import PackingOptions, plan_run
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_sequences
 from raylm.data.tokenization.window_reader import tokenize_files
@@ -32,7 +32,7 @@ def test_the_example_would_start(vision_model_dir: Path, tmp_path: Path) -> None
     check_run(config.model_copy(update={"run": config.run.model_copy(update={"dir": str(tmp_path / "run")})}))
 
 
-def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_model_dir: Path, tmp_path: Path) -> None:
+def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp_path: Path) -> None:
     """In the order of the sequences. Rows with images are not cached, because the images may change."""
 
     data = write_data(tmp_path, 12)
@@ -40,10 +40,9 @@ def test_micro_batches_have_the_images_of_their_rows(ray_cluster: Any, vision_mo
     source = TokenizerSource(str(vision_model_dir), "m")
     table, report = tokenize_files(section.train, section, source)
     assert report.used == 12
-    assert not any(path.is_file() for path in (tmp_path / "cache").rglob("*"))
-    options = {"max_seq_len": 64, "packing": True, "shuffle": True, "seed": 0, "num_epochs": 1}
-    plan = plan_run(table.lengths, global_batch_size=2, **options)
-    batches = list(iter_planned_batches(table, plan, 2))
+    assert not any((tmp_path / "cache/tokens").iterdir())
+    plan = plan_run(table.lengths, PackingOptions(64, True, True, 0), num_epochs=1, global_batch_size=2)
+    batches = list(StepReader(table, plan).iter_batches(2))
     asked = [json.loads(line)["images"] for line in data.read_text().splitlines()]
     for batch in batches:
         names = [str(tmp_path / name) for row in batch.rows for name in asked[row]]

@@ -4,6 +4,7 @@ import gc
 import json
 import shutil
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -196,7 +197,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert plan.flops == pytest.approx(sum(line["train/flops"] for line in lines), rel=0.01)
     cached = make_plan(*options, f"data.cache={tmp_path / 'cache'}")
     assert (cached.data_source, cached.steps, cached.tokens) == ("cache", plan.steps, plan.tokens)
-    for shard in (tmp_path / "cache").glob("*/*.parquet"):
+    for shard in (tmp_path / "cache").glob("tokens/*"):
         shard.write_bytes(b"")
     assert make_plan(*options, f"data.cache={tmp_path / 'cache'}").data_source == "tokenized"
 
@@ -208,21 +209,20 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
     ]
     path = tmp_path / "large.jsonl"
     path.write_text("\n".join(map(json.dumps, rows)))
-    plan = make_plan(f"data.train={path}")
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 10**9)
-    exact = make_plan(f"data.train={path}")
+    large = (f"data.train={path}", "data.piece_bytes=4096")
+    plan = make_plan(*large)
+    exact = make_plan(f"data.train={path}", "data.piece_bytes=9000000")
     assert (plan.data_source, exact.data_source) == ("sample", "tokenized")
     assert plan.sequences == pytest.approx(len(rows), rel=0.05)
     assert plan.steps == pytest.approx(exact.steps, rel=0.05)
     assert plan.tokens == pytest.approx(exact.tokens, rel=0.05)
     assert any("about" in line for line in format_plan(plan))
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 2**20)
-    monkeypatch.setattr("raylm.training.datasets.SAMPLE_SEQUENCES", 500)
-    packed_sample = make_plan(f"data.train={path}")
+    monkeypatch.setattr("raylm.training.run_length.SAMPLE_SEQUENCES", 500)
+    packed_sample = make_plan(*large)
     assert packed_sample.steps_per_epoch == pytest.approx(plan.steps_per_epoch, rel=0.05)
     assert (packed_sample.steps, packed_sample.tokens) == pytest.approx((plan.steps, plan.tokens), rel=0.05)
     monkeypatch.setattr("raylm.data.estimate.MAX_SEQUENCES", 700)  # the estimate takes the same memory for any size
-    small_table = make_plan(f"data.train={path}")
+    small_table = make_plan(*large)
     assert (small_table.sequences, small_table.steps) == pytest.approx((plan.sequences, plan.steps), rel=0.05)
 
 
@@ -277,12 +277,12 @@ def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) ->
 CHAT = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
 
 
-@pytest.mark.parametrize("small_bytes", [2**20, 0], ids=["all rows", "first rows"])
+@pytest.mark.parametrize("piece_bytes", [2**20, 256], ids=["all rows", "first rows"])
 @pytest.mark.parametrize("setting", ["train", "eval"])
 def test_rows_that_would_stop_a_run_stop_its_plan(
-    make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_bytes: int, setting: str
+    make_plan: Any, tmp_path: Path, piece_bytes: int, setting: str
 ) -> None:
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", small_bytes)
+    make_plan = partial(make_plan, f"data.piece_bytes={piece_bytes}")
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [CHAT, CHAT, {"messages": []}, *[CHAT] * 6])))
     data = f"data.{setting}={path}"
@@ -297,21 +297,17 @@ def test_rows_that_would_stop_a_run_stop_its_plan(
         make_plan(data)
 
 
-def test_a_small_sample_of_a_large_file_is_estimated(
-    make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_small_sample_of_a_large_file_is_estimated(make_plan: Any, tmp_path: Path) -> None:
     """The first rows of the file need not hold a row of the sample."""
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 0)
+    make_plan = partial(make_plan, "data.piece_bytes=256")
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [CHAT, {"messages": []}, *[CHAT] * 4998])))
     assert make_plan(f"data.train={path}", "data.sample=0.002").sequences == pytest.approx(10, abs=1)
     assert make_plan(f"data.train={path}", "data.sample=0.002", "data.max_rows=4").sequences == 4
 
 
-def test_rows_beyond_those_that_a_run_takes_are_not_judged(
-    make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", 0)
+def test_rows_beyond_those_that_a_run_takes_are_not_judged(make_plan: Any, tmp_path: Path) -> None:
+    make_plan = partial(make_plan, "data.piece_bytes=256")
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [*[CHAT] * 3, *[{"messages": []}] * 9])))
     plan = make_plan(f"data.train={path}", "data.max_rows=3")

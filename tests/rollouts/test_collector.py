@@ -16,8 +16,11 @@ from pyarrow import feather
 
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.prompts import read_prompts
+from raylm.data.batching.reader import StepReader
+from raylm.data.tokenization.piece_tokenizer import PromptOptions
+from raylm.data.tokenization.prompts import NO_REWARDS
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence
@@ -230,10 +233,10 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
             return ray.put([Rollout([tokens], text, False) for text in ("<think>two and two</think>4", "4")])
 
     source = TokenizerSource(config.model.path, "tiny")
-    table, _ = read_prompts(config.data.train, config.data, source, max_tokens=100, seed=0)
+    table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
     engine = Engine()
-    plan = plan_order(config, table.lengths, None)  # type: ignore[arg-type]
-    return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, table, plan, [engine], table), engine
+    steps = StepReader(table, plan_order(config, table.lengths, None))
+    return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, steps, [engine], table), engine
 
 
 def test_a_generation_batch_has_the_rollouts_and_their_rewards(

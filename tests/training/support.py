@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -11,8 +11,10 @@ import torch
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
+from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.cache import Cache
+from raylm.data.tokenization.table import TokenTable
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
@@ -26,6 +28,12 @@ from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 
 CPU = torch.device("cpu")
+
+
+def find_sequences(order: BatchOrder, step: int, position: int, size: int = 1) -> tuple[int, np.ndarray]:
+    """Returns the epoch and the sequences of a part of a step, in a run with one window."""
+    batch = StepReader(cast(TokenTable, None), order).get_batch(step, position, size)
+    return batch.epoch, batch.rows
 
 
 class Rows:
@@ -45,7 +53,7 @@ class Rows:
         for step in range(start, plan.num_steps):
             for number in range(per_step):
                 if ((step - start) * per_step + number) % world == rank:
-                    epoch, sequences = plan.get_sequences(step, number * micro, micro)
+                    epoch, sequences = find_sequences(plan, step, number * micro, micro)
                     yield replace(self.batch(sequences), step=step, eval_set=epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:

@@ -1,53 +1,115 @@
-"""The number of steps of a run, and warnings about it."""
+"""The data that a run prepares before its first step: held-out rows, evaluation sets, and rows for the reference."""
 
+import json
+from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
-from raylm.training.run_length import describe_steps, plan_order, warn_about_run_length
+from raylm.config.train import TrainConfig
+from raylm.data.batching.reader import BatchIndices, StepReader
+from raylm.data.tokenization.table import gather_sequences
+from raylm.runs.run_dir import RunDir
+from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
+from raylm.training.resolve import resolve
+from raylm.training.run_length import plan_order
+from tests.conftest import PAIRS
+from tests.tiny import build_tiny_model
 from tests.training.support import make_config
 
-LENGTHS = np.full(24, 64, np.int32)
-"""Each sequence fills a row, so an epoch has 6 steps of 4 examples."""
+
+def _rows(batches: Iterable[BatchIndices]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
+    """Returns step, epoch and sequences of each micro-batch."""
+    return [
+        (batch.step, batch.epoch, [tuple(ids.tolist()) for ids in gather_sequences(batch.table, batch.rows).input_ids])
+        for batch in batches
+    ]
 
 
-@pytest.mark.parametrize(
-    ("settings", "steps"),
-    [
-        (["training.num_epochs=null"], 6),
-        (["training.num_epochs=3"], 18),
-        (["training.num_epochs=null", "training.max_steps=20"], 20),
-        (["training.num_epochs=2", "training.max_steps=20"], 12),
-        (["training.num_epochs=2", "training.max_steps=5"], 5),
-    ],
-)
-def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], steps: int) -> None:
-    config = make_config(Path("m"), Path("r"), *settings)
-    plan = plan_order(config, LENGTHS, None)  # type: ignore[arg-type]
-    assert plan.num_steps == steps
-    assert describe_steps(plan) == f"an epoch has 6 steps of about 4 examples, the run has {steps} steps"
+def prepare(config: TrainConfig, folder: Path) -> PreparedData:
+    return prepare_data(resolve(config), folder, folder / "scratch")
 
 
-@pytest.mark.parametrize(
-    ("settings", "steps", "warning"),
-    [
-        (
-            [],
-            9,
-            "The run has only 9 steps, so the model learns little. Lower training.global_batch_size (4), or raise ",
-        ),
-        ([], 10, ""),
-        (["training.max_steps=3"], 3, ""),
-        (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
-        (["schedule.warmup_steps=100"], 12, "longer than the run (12 steps), so the learning rate reaches only 12 %"),
-        (["schedule.warmup_steps=12"], 12, ""),
-        (["schedule.warmup_ratio=0.5"], 12, ""),
-    ],
-)
-def test_short_runs_and_long_warm_ups_are_reported(
-    settings: list[str], steps: int, warning: str, caplog: pytest.LogCaptureFixture
+def _evaluated(data: PreparedData) -> list[tuple[int, int, list[tuple[int, ...]]]]:
+    assert data.evaluation
+    table, plan = data.evaluation
+    return _rows(StepReader(table, plan).iter_batches(1))
+
+
+def test_evaluation_data_are_kept_by_set(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_about_run_length(make_config(Path("m"), Path("r"), *settings), steps)
-    assert warning in caplog.text
-    assert bool(caplog.text) == bool(warning)
+    sets = [str(write_dataset(PAIRS[:9], "a.json")), str(write_dataset(PAIRS[9:12], "b.json"))]
+    config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
+    data = prepare(config, tmp_path)
+    rows = _evaluated(data)
+    trained = {tuple(ids.tolist()) for ids in gather_sequences(data.table, np.arange(9)).input_ids}
+    assert {sequence for _, epoch, sequences in rows if epoch == 0 for sequence in sequences} == trained
+    assert sum(len(sequences) for _, epoch, sequences in rows if epoch == 1) == 3
+    assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
+
+
+def test_copies_of_labeled_completions_in_the_evaluation_data_are_found(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """They are stored with the answer of the next row, which differs."""
+    rows = [json.dumps({"prompt": f"q{n}", "completion": f"a{n}", "label": n % 2 == 0}) for n in range(6)]
+    for name, chosen in (("train", rows), ("eval", rows[1::2])):
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(chosen))
+    paths = [f"data.{name}={tmp_path / name}.jsonl" for name in ("train", "eval")]
+    config = make_config(tiny_model_dir, tmp_path, "objective.name=kto", *paths)
+    prepare(config, tmp_path)
+    assert "3 of 3 prompts of data.eval are also in data.train" in caplog.text
+
+
+def test_evaluation_data_from_the_training_files_are_not_trained_on(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
+) -> None:
+    settings = [f"data.train={write_dataset(PAIRS[:9])}", "data.eval_ratio=0.3", "data.packing=false"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    first, again = (prepare(config, tmp_path) for _ in range(2))
+    evaluated, repeated = ([sequences for _, _, sequences in _evaluated(data)] for data in (first, again))
+    trained = {
+        tuple(ids.tolist()) for ids in gather_sequences(first.table, np.arange(len(first.table.lengths))).input_ids
+    }
+    assert evaluated == repeated
+    assert (len(trained), first.report.for_evaluation) == (6, 3)
+    assert not trained & {sequence for sequences in evaluated for sequence in sequences}
+    held_out = [tuple(json.loads(line)["input_ids"]) for line in (tmp_path / "held-out.jsonl").read_text().splitlines()]
+    assert {*held_out} == {sequence for sequences in evaluated for sequence in sequences}
+
+
+def test_a_pair_stays_together_and_is_read_once_for_its_reference(
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path
+) -> None:
+    """A run of two steps needs reference log-probabilities only for its own rows."""
+    pairs = [
+        {"prompt": question, "chosen": answer, "rejected": f"no {number}", "margin": number}
+        for number, (question, answer) in enumerate(PAIRS)
+    ]
+    settings = [f"data.train=[{{path: {write_dataset(pairs)}, format: preference}}]", "objective.name=dpo"]
+    config = make_config(tiny_model_dir, tmp_path, *settings, "training.max_steps=2")
+    store = prepare(config, tmp_path).table
+    plan = plan_order(config, store.lengths, store.weights)
+    found: dict[int, float] = {}
+    for batch in StepReader(store, plan).iter_batches(2):
+        pairs_of_batch = gather_sequences(store, batch.rows)
+        assert (
+            len(pairs_of_batch.input_ids)
+            == 2 * len(pairs_of_batch.digests)
+            == 2 * len(pairs_of_batch.margins_or_labels)
+        )
+        assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.packed_length
+        found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.margins_or_labels.tolist(), strict=True))
+    assert 8 <= len(found) < 40
+    assert {int(value) for value in found.values()} == set(store.rows[plan.epochs[0].get_sequences(0, 8)].tolist())
+    known = np.array(sorted(found)[:3], np.uint64)
+    batches = StepReader(store, plan).iter_missing_batches(known, packed_length=config.packed_length)
+    assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
+
+    own, shared = make_reference_caches(config, RunDir(tmp_path))
+    assert own.key == shared.key
+    other = build_tiny_model(tmp_path / "other", initializer_range=0.2)
+    assert make_reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path))[0].key != own.key

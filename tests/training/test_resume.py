@@ -43,8 +43,9 @@ def test_a_run_of_another_length_says_its_next_learning_rate(
 def _identity(
     tiny_model_dir: Path, run_dir: Path, *overrides: str, digests: tuple[int, int] = (1, 2)
 ) -> dict[str, Any]:
-    table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests))
-    return compute_run_fingerprint(make_config(tiny_model_dir, run_dir, *overrides), table, loss_tokens=6)  # type: ignore[arg-type]
+    table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests), count_loss_tokens=lambda: 6)
+    dataset = SimpleNamespace(windows=[[]])
+    return compute_run_fingerprint(make_config(tiny_model_dir, run_dir, *overrides), dataset, table)  # type: ignore[arg-type]
 
 
 def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_model_dir: Path, tmp_path: Path) -> None:

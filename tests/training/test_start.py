@@ -1,6 +1,8 @@
 """`start_run`: what a start records, and what it refuses. No worker starts in these tests."""
 
 import json
+import os
+import re
 import shutil
 from collections.abc import Callable
 from datetime import date
@@ -181,7 +183,7 @@ def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own
         start({"training.resume": str(shutil.copytree(origin, origin.with_name("step-00000003")))})
 
 
-@pytest.mark.parametrize("data", [{}, {"data.window_tokens": 512, "training.max_steps": 2}])
+@pytest.mark.parametrize("data", [{}, {"data.window_bytes": 256, "training.max_steps": 2}])
 def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
     start: Start, tmp_path: Path, data: dict[str, Any]
 ) -> None:
@@ -196,6 +198,55 @@ def test_the_digest_of_a_pattern_depends_on_the_content_of_its_files(
     assert digests() == before
     write_rows(tmp_path / "parts/a.jsonl", "two")
     assert [new == old for new, old in zip(digests(), before, strict=True)] == [False, True]
+
+
+WINDOWS = {"data.piece_bytes": 1000, "data.window_bytes": 1000, "training.max_steps": 9}
+
+
+@pytest.mark.parametrize("settings", [WINDOWS, {"data.piece_bytes": 4000}], ids=["windows", "one window"])
+def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
+    start: Start, tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", count=80)
+    original = file.read_text()
+    job = start(settings)
+    save(job, 2)
+    before = read_files(job.run.path)
+    for number in (0, 33, 79):
+        status = file.stat()
+        file.write_text(original.replace(f'"hello {number}"', f'"hallo {number}"'))
+        os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+        with pytest.raises(CheckpointError, match="was made with data") as caught:
+            start(settings, RESUME)
+        lines = re.search(r"The first change is in \S+rows\.jsonl:(\d+)-(\d+)\.", str(caught.value))
+        assert lines, caught.value
+        assert int(lines[1]) <= number + 1 <= int(lines[2])
+    assert read_files(job.run.path) == before
+    (tmp_path / "moved").mkdir()
+    (tmp_path / "moved/rows.jsonl").write_text(original)
+    assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"data.window_bytes": 1001},
+        {"data.piece_bytes": 1001},
+        {"data.truncation": "keep_start"},
+        {"data.role_map": {"bot": "assistant"}},
+        {"data.allow_special_tokens": True},
+    ],
+)
+def test_settings_that_can_change_only_later_windows_stop_a_resume(
+    start: Start, tmp_path: Path, change: dict[str, Any]
+) -> None:
+    write_rows(tmp_path / "rows.jsonl", "hello", count=80)
+    save(start(WINDOWS), 2)
+    start(WINDOWS, RESUME, {"data.on_bad_row": "quarantine", "data.max_bad_ratio": 1, "training.max_steps": 20})
+    with pytest.raises(CheckpointError, match=r"was made with data \(its windows\)") as caught:
+        start(WINDOWS, RESUME, change)
+    assert "The first change" not in str(caught.value)
 
 
 def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_model_dir: Path, tmp_path: Path) -> None:

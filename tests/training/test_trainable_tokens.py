@@ -22,7 +22,7 @@ from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.run import run_training
 from tests.tiny import build_tiny_model
-from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
+from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")
 EMBEDDING = "model.embed_tokens.weight"
@@ -106,7 +106,7 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
         total = torch.zeros(())
         count = 0
         for place in range(4):
-            for sequence in plan.get_sequences(step, place)[1]:
+            for sequence in find_sequences(plan, step, place)[1]:
                 ids = rows.ids[sequence]
                 mask = rows.masks[sequence]
                 tokens = torch.tensor(ids.astype(np.int64))[None]

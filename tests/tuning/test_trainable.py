@@ -14,7 +14,7 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.batching.sampler import plan_run
+from raylm.data.batching.sampler import PackingOptions, plan_run
 from raylm.errors import TrainingError
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.control import PAUSE_FILE
@@ -34,8 +34,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
         settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "checkpoint.mode": mode}
         resolved: Any = SimpleNamespace(config=load_config(TrainConfig, settings))
         lengths = np.full(9, 10)
-        options = {"max_seq_len": 10, "packing": False, "shuffle": False, "seed": 0, "num_epochs": 1}
-        order = plan_run(lengths, global_batch_size=1, **options)
+        order = plan_run(lengths, PackingOptions(10, False, False, 0), num_epochs=1, global_batch_size=1)
         data = SimpleNamespace(order=order, prepared=SimpleNamespace(table=SimpleNamespace(lengths=lengths)))
         started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
         started.job.run.path.mkdir(exist_ok=True)

@@ -19,7 +19,7 @@ from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
 from raylm.training.run_length import plan_evaluation
-from tests.training.support import Rows, make_config, make_plan, run_in_process
+from tests.training.support import Rows, find_sequences, make_config, make_plan, run_in_process
 
 ROWS = Rows()
 
@@ -73,7 +73,7 @@ def test_the_plan_goes_through_one_set_after_the_other() -> None:
     lengths = np.array([9, 8, 7, 6, 5])
     plan = plan_evaluation(config, lengths, np.array([0, 0, 1, 1, 1]))
     assert [
-        (plan.get_sequences(step, 0)[0], plan.get_sequences(step, 0)[1].tolist()) for step in range(plan.num_steps)
+        (find_sequences(plan, step, 0)[0], find_sequences(plan, step, 0)[1].tolist()) for step in range(plan.num_steps)
     ] == [*((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))]
     with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
         plan_evaluation(config, lengths, np.zeros(5, int))

@@ -80,7 +80,7 @@ def train_online(
     """A worker without Ray and without engines."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
-    start = (lambda: RolloutCollector(config, run.rollouts, None, None, ())) if rank == 0 else None  # type: ignore[arg-type]
+    start = (lambda: RolloutCollector(config, run.rollouts, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
         config,
         run,

@@ -9,7 +9,6 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.pipeline import SMALL_BYTES
 from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch import nodes
@@ -110,11 +109,13 @@ def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_p
     callback = str(tmp_path / "mine.py")
     small = str(tmp_path / "small.json")
     large = str(tmp_path / "large.json")
-    for path, size in ((small, SMALL_BYTES), (large, SMALL_BYTES + 1)):
+    for path, size in ((small, 1000), (large, 1001)):
         Path(path).write_bytes(b" " * size)
-    data = {"data.train": ["hf://some/data", small, large]}
+    data = {"data.train": ["hf://some/data", large], "data.eval": small, "data.piece_bytes": 1000}
     settings = {"model.path": model, **data, "training.callbacks": [f"{callback}:Mine"]}
     assert list_worker_inputs(load_config(TrainConfig, settings)) == [model, large, callback]
+    together = {"data.train": [small, callback], "data.eval": [], "data.piece_bytes": 999}
+    assert small in list_worker_inputs(load_config(TrainConfig, settings, together))
     hosts = {ray_cluster.get_runtime_context().get_node_id(): "h1"}
     assert find_missing([model, "/missing"], hosts) == {"/missing": ["h1"]}
 

@@ -16,7 +16,7 @@ from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.runs.metrics import METRIC_NAMES
 from raylm.training.worker.batches import group_into_steps
-from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
+from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()
 
@@ -39,7 +39,7 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
     total = 0.0
     count = 0
     for place in range(4):
-        for sequence in plan.get_sequences(0, place)[1]:
+        for sequence in find_sequences(plan, 0, place)[1]:
             ids = ROWS.ids[sequence]
             mask = ROWS.masks[sequence]
             logits = model(input_ids=torch.tensor(ids.astype(np.int64))[None]).logits[0, :-1]

@@ -1,0 +1,87 @@
+"""A training on a cluster that loses the node that tokenizes its data."""
+
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.metrics import read_events, read_metrics
+from tests import in_driver
+from tests.cluster.conftest import ADDRESS, Hosts
+from tests.cluster.support import NO_DASHBOARD
+from tests.integration.window_support import read_steps, write_mix
+from tests.waiting import wait_until
+
+NUM_STEPS = 12
+SETTINGS = {
+    "data.max_seq_len": 256,
+    "data.piece_bytes": 2**15,
+    "data.window_bytes": 2**20,
+    "data.packing": False,
+    "data.train": [{"path": "FOLDER/large.jsonl", "weight": 0.01}, {"path": "FOLDER/small.jsonl.gz", "weight": 0.01}],
+    "model.path": "FOLDER/model",
+    "training.global_batch_size": 16,
+    "training.max_steps": NUM_STEPS,
+    "training.precision": "fp32",
+    "checkpoint.interval_steps": 1,
+    "cluster.cpus_per_worker": 1,
+    "metrics.report_to": [],
+    "export.enabled": False,
+}
+"""5 MiB in five windows. With the small weights, a step takes about a fourth of a window."""
+
+
+def format_settings(folder: Path) -> str:
+    return json.dumps(SETTINGS).replace("FOLDER", str(folder))
+
+
+def find_tokenizing_host(hosts: Hosts) -> str | None:
+    """Returns a host other than the head on which a task of Ray Data tokenizes now."""
+    return next((host for host in ("h2", "h3") if "tokenize_piece" in hosts.run(host, "ps", "ax", "-ww")[1]), None)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2400)
+def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one(
+    hosts: Callable[..., Hosts], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """The head has no CPUs, so the worker of Ray Train is on one of the two other nodes, and is lost with it or not."""
+    shutil.copytree(tiny_model_dir, tmp_path / "model")
+    write_mix(tmp_path, 16_000, min_words=53)
+    undisturbed = in_driver.train(json.loads(format_settings(tmp_path)), {"run.dir": str(tmp_path / "run")})
+    assert undisturbed.data["num_windows"] >= 5
+    expected = read_steps(tmp_path / "run")
+    for cache, after_first_step in (("true", False), ("false", False), ("true", True), ("false", True)):
+        three = hosts(3)
+        shutil.copytree(tmp_path, three.shared, dirs_exist_ok=True, ignore=shutil.ignore_patterns("run"))
+        (three.shared / "run.yaml").write_text(format_settings(Path("/mnt")))
+        three.start_ray(0, 2, 2, options=NO_DASHBOARD)
+        run = three.shared / "run"
+        options = ["run.dir=/mnt/run", f"data.cache={cache}", f"cluster.address={ADDRESS}"]
+        job = three.start("h1", "raylm", "train", "/mnt/run.yaml", *options)
+        lost = lose_tokenizing_node(three, lambda job=job: job.poll() is not None, after_first_step=after_first_step)
+        output, _ = job.communicate(timeout=600)
+        case = f"data.cache={cache}, after the first step: {after_first_step}, lost: {lost}\n{output}"
+        assert job.returncode == 0, case
+        assert lost, case
+        assert read_events(run)[-1]["phase"] == "done", case
+        assert read_steps(run) == expected, case
+        three.close()
+
+
+def lose_tokenizing_node(hosts: Hosts, has_ended: Callable[[], bool], *, after_first_step: bool) -> str | None:
+    """Powers a node off while it tokenizes, and returns its name. None if the run has ended first."""
+    lost = None
+
+    def lose() -> bool:
+        nonlocal lost
+        if bool(read_metrics(hosts.shared / "run")) == after_first_step:
+            lost = find_tokenizing_host(hosts)
+        if lost:
+            hosts.power_off(lost)
+        return bool(lost) or has_ended()
+
+    wait_until(lose, "a node tokenizes", timeout_s=600, interval_s=0.2)
+    return lost

@@ -1,0 +1,158 @@
+"""Trainings on data of several windows. tests/cluster/test_lost_tokens.py has those that lose a node."""
+
+import json
+import shutil
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+import raylm
+from raylm.errors import DataError
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.metrics import read_metrics
+from raylm.training.callbacks import Callback, Run
+from tests import in_driver
+from tests.conftest import command_line
+from tests.integration.sweep_support import finished, write_sweep
+from tests.integration.window_support import format_rows, read_steps, write_mix
+
+NUM_ROWS = 160
+NUM_STEPS = 40
+
+
+@pytest.fixture
+def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
+    """A run over four windows and more than one epoch, in which Ray Data tokenizes each window."""
+    return {
+        "model.path": str(tiny_model_dir),
+        "data.train": [str(tmp_path / name) for name in write_mix(tmp_path, NUM_ROWS)],
+        "data.max_seq_len": 64,
+        "data.piece_bytes": 512,
+        "data.window_bytes": 3200,
+        "data.cache": str(tmp_path / "cache"),
+        "run.dir": str(tmp_path / "run"),
+        "training.global_batch_size": 4,
+        "training.max_steps": NUM_STEPS,
+        "training.precision": "fp32",
+        "metrics.report_to": [],
+        "export.enabled": False,
+    }
+
+
+class KillFeeder(Callback):
+    """Kills the process of the feeder before some steps."""
+
+    def __init__(self, parent: int, steps: tuple[int, ...]) -> None:
+        """parent: id of the process that has started Ray."""
+        self._parent = parent
+        self._steps = steps
+
+    def before_step(self, run: Run) -> None:
+        if run.strategy.rank == 0 and run.step in self._steps:
+            processes = psutil.Process(self._parent).children(recursive=True)
+            (feeder,) = (process for process in processes if command_line(process).startswith("ray::Feeder"))
+            feeder.kill()
+
+
+def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_continues(
+    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    """The steps are those of a run that has skipped the row from the start, and has counted its steps first."""
+    file = tmp_path / "large.jsonl"
+    file.write_text(format_rows(range(150)) + '{"messages": []}\n' + format_rows(range(150, NUM_ROWS)))
+    bad_line = format_rows(range(150)).count("\n") + 1
+    settings |= {"data.shuffle": False, "data.piece_bytes": 9000, "data.train": str(file)}
+    run = tmp_path / "run"
+    with pytest.raises(DataError, match=rf"large\.jsonl: line {bad_line}: has no messages") as caught:
+        in_driver.train(settings)
+    checkpoint = find_newest_checkpoint(run / "checkpoints")
+    assert checkpoint
+    meta = read_meta(checkpoint)
+    assert meta.step == read_metrics(run)[-1]["step"] > 5
+    assert meta.window_start[1] > 0
+    assert f"quarantine to skip it. A changed file needs a new run. Step {meta.step} has a" in str(caught.value)
+
+    settings["data.on_bad_row"] = "quarantine"
+    result = in_driver.train(settings, {"training.resume": "auto"})
+    assert (result.steps, result.data["used"], result.data["rejected"]) == (NUM_STEPS, NUM_ROWS, {"malformed": 1})
+    assert [json.loads(line)["line"] for line in (run / "rejected.jsonl").read_text().splitlines()] == [bad_line]
+    by_epochs = {"run.dir": str(tmp_path / "epochs"), "training.max_steps": None, "training.num_epochs": 1}
+    epoch = in_driver.train(settings, by_epochs)
+    steps = read_steps(tmp_path / "epochs")
+    assert steps == read_steps(run)[: epoch.steps]
+    assert sorted(Counter(row for step in steps for row in step).values()) == [1] * NUM_ROWS
+    assert epoch.metrics["train/epoch"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_steps_do_not_depend_on_workers_resuming_the_feeder_or_the_cache(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    settings |= {"cluster.cpus_per_worker": 1, "checkpoint": {"interval_steps": 28, "keep_last": 9}}
+    settings |= {"training.global_batch_size": 12, "data.max_seq_len": 32}
+    with raylm.connect(num_cpus=5):
+        result = in_driver.train(settings)
+        assert (result.data["num_windows"], result.data["used"]) == (4, 200)
+        expected = read_steps(tmp_path / "run")
+        assert len(expected) == NUM_STEPS
+        losses = [line["train/loss"] for line in read_metrics(tmp_path / "run")]
+        lines = (tmp_path / "large.jsonl").read_text().split("\n")
+        explained = [row for row in raylm.explain(tmp_path / "run", step=20, count=99) if "large" in row.row]
+        assert explained
+        for row in explained:
+            assert row.text.startswith(json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"] + "⟦")
+
+        killed = {"run.dir": str(tmp_path / "killed"), "cluster.num_workers": 3, "data.cache": False}
+        raylm.train(settings, killed, callbacks=[KillFeeder(psutil.Process().pid, (1, 7))])
+        assert read_steps(tmp_path / "killed") == expected
+
+        for folder in ("tokens", "rows", "pieces"):
+            deleted, damaged, *_ = sorted((tmp_path / "cache" / folder).iterdir())
+            deleted.unlink()
+            damaged.write_bytes(damaged.read_bytes()[:-40] + bytes(40))
+        shutil.rmtree(tmp_path / f"run/checkpoints/step-{NUM_STEPS:08d}")
+        raylm.train(settings, {"training.resume": "auto", "cluster.num_workers": 4})
+    assert read_steps(tmp_path / "run") == expected
+    assert [line["train/loss"] for line in read_metrics(tmp_path / "run")] == pytest.approx(losses, rel=1e-3)
+
+
+class CountTokenized(Callback):
+    """Logs the number of files in the cache before the first step."""
+
+    def before_step(self, run: Run) -> None:
+        if run.step == 0:
+            run.log({"cache/files": len(list(Path(str(run.config.data.cache), "tokens").glob("[!.]*")))})
+
+
+@pytest.mark.slow
+def test_training_starts_before_the_later_windows_are_tokenized(
+    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    write_mix(tmp_path, 10 * NUM_ROWS)
+    result = in_driver.train(settings, {"training.max_steps": 12}, callbacks=[CountTokenized()])
+    num_pieces = len(json.loads((tmp_path / "run/pieces.json").read_text())["pieces"])
+    pieces_per_window = num_pieces / result.data["num_windows"] + 2  # a window shares a piece of each dataset
+    assert result.data["num_windows"] > 30
+    assert 0 < result.metrics["cache/files"] <= 3 * pieces_per_window
+    assert result.data["rows"] < 300, "a short run never reads the other windows"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_trials_of_a_sweep_take_the_steps_of_single_runs(
+    ray_cluster: Any, tiny_model_dir: Path, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    """The windows depend on the seed, so one of the trials cannot use the data that the sweep has prepared."""
+    base = {key: value for key, value in settings.items() if key != "run.dir"}
+    base |= {"data.eval": str(tmp_path / "small.jsonl.gz"), "training.max_steps": None, "training.num_epochs": 1}
+    space = {"run.seed": {"choice": [1, 2]}}
+    finished(str(write_sweep(tmp_path, tiny_model_dir, Path(), Path(), base=base, space=space, search="grid")))
+    trials = [read_steps(path.parent) for path in sorted((tmp_path / "sweep").glob("*/*/attempts.jsonl"))]
+    assert trials[0] != trials[1]
+    for seed, steps in enumerate(trials, 1):
+        in_driver.train(base, {"run.dir": str(tmp_path / f"seed-{seed}"), "run.seed": seed})
+        assert steps == read_steps(tmp_path / f"seed-{seed}")

@@ -1,0 +1,91 @@
+"""What the feeder does with a window, without its actor: checks, counts and held-out rows."""
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from raylm.errors import DataError
+from raylm.runs.run_dir import REJECTED_FILE, RunDir
+from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.feeder import FeederJob, WindowPlanner, collect_reports
+from raylm.training.resolve import resolve
+from tests.training.support import make_config
+
+NUM_ROWS = 200
+TOO_LONG = {"prompt": "q", "completion": "a b " * 11}
+Start = Callable[..., tuple[PreparedData, WindowPlanner]]
+
+
+@pytest.fixture
+def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
+    """Prepares a run over five windows of about 40 consecutive rows. Its argument has the rows to replace, by line."""
+
+    def start(replaced: Mapping[int, object], *settings: str) -> tuple[PreparedData, WindowPlanner]:
+        rows = [replaced.get(line, {"prompt": f"q{line}", "completion": "a"}) for line in range(1, NUM_ROWS + 1)]
+        file = tmp_path / "rows.jsonl"
+        file.write_text("".join(f"{json.dumps(row):<79}\n" for row in rows))
+        data_settings = [f"data.train={file}", "data.window_bytes=3200", "data.shuffle=false", "data.max_seq_len=32"]
+        length = ["training.num_epochs=null", "training.max_steps=99"]
+        config = make_config(tiny_model_dir, tmp_path, *data_settings, *length, *settings)
+        (tmp_path / REJECTED_FILE).unlink(missing_ok=True)
+        data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
+        assert (len(data.dataset.windows), data.report.rows) == (5, 40)
+        return data, WindowPlanner(FeederJob(config, RunDir(tmp_path), data.dataset, data.held_out, data.report))
+
+    return start
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ({"messages": []}, r"line 130: has no messages.* Set data\.on_bad_row=quarantine to skip it"),
+        ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"data\.train: 1 of 40 sequences: .*preference"),
+    ],
+)
+def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
+    _, planner = start({130: row})
+    planner.prepare(0, 1)
+    planner.prepare(0, 2)
+    with pytest.raises(DataError, match=message):
+        planner.prepare(0, 3)
+
+
+@pytest.mark.parametrize("num_bad", [24, 25])
+def test_the_ratio_of_bad_rows_is_that_of_all_windows_so_far_also_after_a_restart(start: Start, num_bad: int) -> None:
+    """24 of 120 rows are exactly data.max_bad_ratio, although they are more than half of their window."""
+    replaced = dict.fromkeys(range(81, 81 + num_bad), TOO_LONG)
+    start(replaced)[1].prepare(0, 1)
+    _, restarted = start(replaced)
+    if num_bad == 24:
+        assert len(restarted.prepare(0, 2).table.lengths) == 16
+    else:
+        with pytest.raises(DataError, match=r"25 of 120 rows are rejected.*raise data\.max_bad_ratio"):
+            restarted.prepare(0, 2)
+
+
+def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_path: Path) -> None:
+    replaced = {3: TOO_LONG, 50: {"messages": []}, 199: TOO_LONG}
+    for windows in ([(0, 1), (0, 2)], [(0, 2), (0, 3), (0, 4), (1, 0), (1, 1)]):
+        data, planner = start(replaced, "data.on_bad_row=quarantine")
+        for epoch, number in windows:
+            planner.prepare(epoch, number)
+        report = collect_reports(RunDir(tmp_path), data.report)
+    assert (report.rows, report.used, report.rejected_by_reason) == (200, 197, {"too_long": 2, "malformed": 1})
+    rejected = [json.loads(line)["line"] for line in (tmp_path / REJECTED_FILE).read_text().splitlines()]
+    assert rejected == [3, 50, 199]
+
+
+def test_no_window_trains_on_the_prompt_of_a_held_out_row(start: Start) -> None:
+    """The last window repeats the prompts of the first one."""
+    copies = {160 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}
+    data, planner = start(copies, "data.eval_ratio=0.05")
+    assert data.evaluation
+    held_out = data.evaluation[0]
+    assert len(held_out.lengths) == 0.05 * NUM_ROWS
+    tables = [planner.prepare(1, number).table for number in range(5)]
+    assert [len(table.lengths) for table in tables] == [30, 40, 40, 40, 30]
+    assert not any(np.isin(table.prompts, held_out.prompts).any() for table in tables)
+    assert np.array_equal(tables[0].digests, data.table.digests)

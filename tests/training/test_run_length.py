@@ -1,0 +1,80 @@
+"""The number of steps of a run, and warnings about it."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import numpy as np
+import pytest
+
+from raylm.data.tokenization.table import TokenTable
+from raylm.training.run_length import StepCounter, describe_steps, estimate_order, plan_order, warn_about_run_length
+from tests.training.support import make_config
+
+LENGTHS = np.full(24, 64, np.int32)
+"""Each sequence fills a row, so an epoch has 6 steps of 4 examples."""
+TABLE = cast(TokenTable, SimpleNamespace(lengths=LENGTHS, weights=None))
+
+
+@pytest.mark.parametrize(
+    ("settings", "steps"),
+    [
+        (["training.num_epochs=null"], 6),
+        (["training.num_epochs=3"], 18),
+        (["training.num_epochs=null", "training.max_steps=20"], 20),
+        (["training.num_epochs=2", "training.max_steps=20"], 12),
+        (["training.num_epochs=2", "training.max_steps=5"], 5),
+    ],
+)
+def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], steps: int) -> None:
+    config = make_config(Path("m"), Path("r"), *settings)
+    plan = plan_order(config, LENGTHS, None)
+    assert plan.num_steps == steps
+    assert describe_steps(plan, TABLE) == f"an epoch has 6 steps of about 4 examples, the run has {steps} steps"
+
+
+@pytest.mark.parametrize(
+    ("num_epochs", "max_steps", "is_estimated", "steps"),
+    [("null", 50, True, 50), (2, 18, True, 18), (2, 19, False, 19), (2, 50, False, 36), (2, "null", False, 36)],
+)
+def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_first(
+    num_epochs: int | str, max_steps: int | str, is_estimated: bool, steps: int
+) -> None:
+    """Three windows, so an epoch has 18 steps."""
+    config = make_config(Path("m"), Path("r"), f"training.num_epochs={num_epochs}", f"training.max_steps={max_steps}")
+    order = estimate_order(config, TABLE, num_windows=3, scale=3)
+    assert (order is not None) == is_estimated
+    if order is None:
+        counter = StepCounter(config, TABLE)
+        counter.add(TABLE)
+        counter.add(TABLE)
+        order = counter.build_order()
+    about = "about " if is_estimated else ""
+    assert (
+        describe_steps(order, TABLE) == f"an epoch has {about}18 steps of about 4 examples, the run has {steps} steps"
+    )
+    assert sum(order.steps_per_epoch) >= steps
+
+
+@pytest.mark.parametrize(
+    ("settings", "steps", "warning"),
+    [
+        (
+            [],
+            9,
+            "The run has only 9 steps, so the model learns little. Lower training.global_batch_size (4), or raise ",
+        ),
+        ([], 10, ""),
+        (["training.max_steps=3"], 3, ""),
+        (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
+        (["schedule.warmup_steps=100"], 12, "longer than the run (12 steps), so the learning rate reaches only 12 %"),
+        (["schedule.warmup_steps=12"], 12, ""),
+        (["schedule.warmup_ratio=0.5"], 12, ""),
+    ],
+)
+def test_short_runs_and_long_warm_ups_are_reported(
+    settings: list[str], steps: int, warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_about_run_length(make_config(Path("m"), Path("r"), *settings), steps)
+    assert warning in caplog.text
+    assert bool(caplog.text) == bool(warning)

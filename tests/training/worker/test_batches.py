@@ -1,0 +1,74 @@
+"""A step whose data are late, or cannot be used."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import PackedBatch
+from raylm.errors import DataError, LateDataError
+from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.metrics import read_events
+from raylm.runs.run_dir import RunDir
+from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.worker import batches
+from raylm.training.worker.main import run_worker
+from tests.ranks import Ranks
+from tests.training.support import CPU, Rows, make_config, make_plan
+from tests.waiting import wait_until
+
+ROWS = Rows()
+
+
+def make_job(config: TrainConfig) -> WorkerJob:
+    plan = make_plan(config, ROWS)
+    run = RunDir(Path(config.run.dir))
+    run.path.mkdir(exist_ok=True)
+    return WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, {}, None)
+
+
+def train_until_bad_data(rank: int, world_size: int, config: TrainConfig, bad_step: int) -> str:
+    """Returns the error of a rank. Only the last rank has data that cannot be used."""
+
+    def read() -> Iterator[PackedBatch]:
+        for batch in ROWS.stream(make_plan(config, ROWS), 1, rank=rank, world=world_size):
+            if rank == world_size - 1 and batch.step == bad_step:
+                raise DataError("a.png", "cannot be read.", "Restore it.")
+            yield batch
+
+    with pytest.raises(LateDataError) as caught:
+        run_worker(make_job(config), WorkerData(read), CPU, rank=rank, world_size=world_size)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("bad_step", [0, 2])
+def test_bad_data_of_one_rank_stop_all_ranks_with_a_checkpoint(
+    pool: Ranks, tiny_model_dir: Path, tmp_path: Path, bad_step: int
+) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "cluster.num_workers=2", "training.strategy=ddp")
+    errors = pool.run(2, train_until_bad_data, config, bad_step)
+    advice = " Step 2 has a checkpoint: continue with training.resume=auto." if bad_step else ""
+    assert errors == [f"a.png: cannot be read. Restore it.{advice}"] * 2
+    saved = [read_meta(path).step for path in list_checkpoints(tmp_path / "checkpoints")]
+    assert saved == ([bad_step] if bad_step else [])
+
+
+def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "training.max_steps=3")
+    monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
+
+    def read() -> Iterator[PackedBatch]:
+        stream = list(ROWS.stream(make_plan(config, ROWS), 1))
+        yield from stream[:3]
+        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 0.01)  # for the second step
+        yield stream[3]
+        wait_until(lambda: read_events(tmp_path)[-1]["phase"] == batches.WAITING_PHASE, "the wait is shown")
+        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
+        yield from stream[4:]
+
+    run_worker(make_job(config), WorkerData(read), CPU, rank=0, world_size=1)
+    phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
+    assert phases == [("training", 0), (batches.WAITING_PHASE, 1), ("training", 1), ("saving", 3)]
