@@ -1,272 +1,291 @@
-"""Compares the speed of raylm's data pipeline with the tokenizer alone and with `datasets.map`.
+"""Measures how the speed of shuffled reading, and the memory of a run, depend on the size of its data.
 
-    python benchmarks/data_pipeline.py [--tokenizer FOLDER] [--rows 34000] [--times 10] [--growth 50] [--rounds 3]
+    python benchmarks/data_pipeline.py [--only reading|memory] [--tokens 15e6 500e6] [--rows 1e5 1e7] [--rounds 1]
 
-All three tokenize the same conversations with the same ChatML template and byte-level tokenizer:
-- `encode_batch_fast` on rendered texts, the upper limit, because it does no parsing, rendering or masks
-- `datasets.map` with `apply_chat_template` and two processes
-- raylm on Ray Data, from the file to token ids and loss masks
+Each measurement starts a run with `training.max_steps` for one epoch, and its feeder. This process is also its only
+worker, as with `raylm train`, but has no model. So the data are read as fast as possible, from all windows.
 
-The start of the workers is measured separately, with eight conversations. Rates are tokens/s, the median over rounds in
-which the three take turns. Each run of raylm has its own process and its own Ray. The script also measures the maximum
-memory of the driver and of the largest worker, without the object store. If RAYLM_SHARED is set, it contains the
-conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, the data is generated. The last line of
-stdout is one JSON object.
+The data repeat one piece, because tokenizing 500M tokens takes half an hour on two cores. They are a folder of hard
+links to one small file, whose tokens are in the cache. All else is as for any data: each file is indexed, and each
+piece is read from the cache, checked, shuffled and packed.
+
+- Reading: conversations (see tokenizing.py), the default sizes of pieces and windows, and an object store of at most
+  half the tokens of the large data. CPU time is that of all threads of the worker. The clock includes waiting for the
+  feeder. The small data are read three times before and after the large data, and the numbers are medians. A last row
+  has the default micro-batch, whose overhead is spread over fewer tokens.
+- Memory: short conversations and small windows, so that the small data also fill several. Each size has a new process
+  and a new Ray. The peak is that of resident memory without shared pages, from the start to the last window.
+
+The last line of stdout is one JSON object.
 """
 
 import argparse
-import contextlib
-import gc
 import json
-import logging
+import math
+import multiprocessing
 import os
-import statistics
-import subprocess
+import random
 import sys
 import tempfile
-import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from statistics import median
 
-import psutil
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-ROOT = Path(__file__).parents[1]
-sys.path.insert(0, str(ROOT))
-CHATML = (
-    "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
-TAGGED = CHATML.replace(
-    "{{ message['content'] }}<|im_end|>",
-    "{% if message['role'] == 'assistant' %}{% generation %}{{ message['content'] }}<|im_end|>{% endgeneration %}"
-    "{% else %}{{ message['content'] }}<|im_end|>{% endif %}",
-)
+from benchmarks.tokenizing import NUM_CPUS, format_rows, load_chats, load_tokenizer, make_chat, watch_processes
+from raylm.config.data import DataConfig
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.batching.reader import StepReader
+from raylm.utils.cluster import WORKER_ENVIRONMENT, connect_to_ray
 
-
-def _pairs() -> list[tuple[str, str]]:
-    shared = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
-    files = [shared / "gsm8k_train_alpaca_format.json", shared / "llamafactory-demo/alpaca_en_demo.json"]
-    if all(file.is_file() for file in files):
-        rows = [row for file in files for row in json.loads(file.read_text())]
-        return [("\n".join(filter(None, (row["instruction"], row.get("input")))), row["output"]) for row in rows]
-    text = "the model answers a question about numbers and words with care while reading long stories"
-    words = text.split()
-    return [
-        (" ".join(words[(n * k) % len(words)] for k in range(20 + n % 30)), " ".join(words[: 5 + n % 9] * (1 + n % 6)))
-        for n in range(2000)
-    ]
+GLOBAL_BATCH_SIZE = 16
+BYTES_PER_TOKEN = 4
+"""Size of a token id. A window also has masks and a few numbers for each row."""
+SMALL_PASSES = 3
+SHORT_ROWS_PER_PIECE = 10_000
+SMALL_WINDOW_BYTES = 2 * 2**20
+IDLE_S = 2
+"""Time in which a feeder that did not wait for the worker would read many small windows."""
 
 
-def _tokenizer(folder: str | None) -> Any:
-    from transformers import AutoTokenizer
+@dataclass(frozen=True, slots=True)
+class CachedPiece:
+    """A file of one piece, whose tokens are in the cache for this model and this `data.max_seq_len`."""
 
-    from tests.tiny import build_tokenizer
-
-    shared = Path(os.environ.get("RAYLM_SHARED", "/nonexistent")) / "tokenizers" / "gpt2"
-    if folder or shared.is_dir():
-        tokenizer = AutoTokenizer.from_pretrained(folder or shared)
-        tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
-    else:
-        tokenizer = build_tokenizer()
-    tokenizer.chat_template = CHATML
-    return tokenizer
+    file: Path
+    model: Path
+    cache: Path
+    max_seq_len: int
+    num_tokens: int
 
 
-def _raw(tokenizer: Any, conversations: list[Any]) -> float:
-    texts = [
-        "".join(f"<|im_start|>{m['role']}\n{m['content']}<|im_end|>\n" for m in conversation)
-        for conversation in conversations
-    ]
-    started = time.perf_counter()
-    count = sum(len(e.ids) for e in tokenizer.backend_tokenizer.encode_batch_fast(texts, add_special_tokens=False))
-    return count / (time.perf_counter() - started)
+@dataclass(frozen=True, slots=True)
+class OpenRun:
+    """A started run.
+
+    make_step_reader: returns the reader of a new worker.
+    count_windows: returns the number of windows that the driver and the feeder have read so far.
+    """
+
+    config: TrainConfig
+    make_step_reader: Callable[[], StepReader]
+    count_windows: Callable[[], int]
 
 
-def _datasets_map(tokenizer: Any, conversations: list[Any]) -> tuple[int, float]:
-    """Tokens and seconds."""
-    import datasets
+@dataclass(frozen=True, slots=True)
+class ReadingSpeed:
+    """One pass of a worker over all micro-batches of a run."""
 
-    datasets.disable_caching()
-    datasets.disable_progress_bars()
-
-    def encode(batch: dict[str, Any]) -> dict[str, Any]:
-        found = tokenizer.apply_chat_template(
-            batch["messages"], chat_template=TAGGED, return_dict=True, return_assistant_tokens_mask=True
-        )
-        return {"input_ids": found["input_ids"], "assistant_masks": found["assistant_masks"]}
-
-    dataset = datasets.Dataset.from_dict({"messages": conversations})
-    os.environ["TOKENIZERS_PARALLELISM"] = "false"
-    started = time.perf_counter()
-    done = dataset.map(encode, batched=True, num_proc=2, remove_columns=["messages"])
-    seconds = time.perf_counter() - started
-    os.environ.pop("TOKENIZERS_PARALLELISM")
-    return sum(map(len, done["input_ids"])), seconds
+    tokens_per_cpu_s: float
+    tokens_per_s: float
+    num_windows: int
 
 
-class _Watch(threading.Thread):
-    """The most memory that this process, and any worker among its children, holds without what is shared, in MiB."""
+@dataclass(frozen=True, slots=True)
+class MemoryUse:
+    """The peak memory of a run, and the windows that it has read: in total, and while it waits in its first step."""
 
-    def __init__(self) -> None:
-        super().__init__(daemon=True)
-        self.driver = self.worker = 0.0
-        self._done = threading.Event()
-
-    def run(self) -> None:
-        me = psutil.Process()
-        while not self._done.wait(0.5):
-            self.driver = max(self.driver, _own_mib(me))
-            for child in me.children(recursive=True):
-                with contextlib.suppress(psutil.Error):
-                    if child.name().startswith("ray::"):
-                        self.worker = max(self.worker, _own_mib(child))
-
-    def stop(self) -> None:
-        self._done.set()
-        self.join()
+    driver_mib: float
+    feeder_mib: float
+    num_windows: int
+    num_early_windows: int
 
 
-def _own_mib(process: psutil.Process) -> float:
-    memory = process.memory_info()  # pages of the object store are mapped as shared ones
-    return (memory.rss - memory.shared) / 2**20
+def save_model(folder: Path) -> None:
+    """Saves the tokenizer with a tiny model, which a run needs to start. No weights are loaded."""
+    from tests.tiny import build_tiny_model
+
+    tokenizer = load_tokenizer(load_chats())
+    build_tiny_model(folder, vocab_size=len(tokenizer))
+    tokenizer.save_pretrained(folder)
 
 
-def _one_pass(folder: str, path: str, cache: str) -> dict[str, float]:
-    """raylm's stages on a fresh Ray, and once more from the cache where one is given, up to delivered batches."""
-    from raylm.config.data import DataConfig
-    from raylm.config.shared import ModelConfig
+def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: int) -> CachedPiece:
+    """Writes as many lines as fit into one piece, and tokenizes them."""
+    from raylm.data.tokenization.source import TokenizerSource
+    from raylm.data.tokenization.window_reader import tokenize_files
+
+    cache = file.with_name("cache")
+    config = DataConfig.model_validate({"train": str(file), "max_seq_len": max_seq_len, "cache": str(cache)})
+    num_rows = sum(size <= config.piece_bytes for size in accumulate(map(len, lines)))
+    file.write_text("".join(lines[:num_rows]))
+    _, report = tokenize_files(config.train, config, TokenizerSource(str(model), "benchmark"))
+    return CachedPiece(file, model, cache, max_seq_len, report.tokens)
+
+
+@contextmanager
+def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -> Iterator[OpenRun]:
+    """Starts a run of about one epoch over copies of a piece, as `raylm.train` does, but without workers."""
+    import ray
+
+    from raylm.training.feeder import run_feeder
+    from raylm.training.resolve import resolve
+    from raylm.training.start import start_run
+
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=piece.file.parent)))
+        (folder / "rows").mkdir()
+        for number in range(num_copies):
+            (folder / f"rows/{number:06d}.jsonl").hardlink_to(piece.file)
+        max_steps = num_copies * piece.num_tokens // (GLOBAL_BATCH_SIZE * piece.max_seq_len)
+        sections = {
+            "model": {"path": str(piece.model)},
+            "run": {"dir": str(folder / "run")},
+            "data": {"train": str(folder / "rows"), "max_seq_len": piece.max_seq_len, "cache": str(piece.cache)},
+            "training": {"max_steps": max_steps, "global_batch_size": GLOBAL_BATCH_SIZE},
+        }
+        started = stack.enter_context(start_run(resolve(load_config(TrainConfig, sections, settings))))
+        assert started.data is not None
+        prepared = started.data.prepared
+        order = started.data.order
+        fetch = stack.enter_context(run_feeder(started.job, prepared)) if order.needs_feeder else None
+        first_window = ray.put((prepared.table, order))
+        if fetch:
+            fetch(0, 1)  # in a real run, the feeder starts while the workers load the model
+
+        def count_windows() -> int:
+            by_driver = order.num_windows if prepared.is_fully_read else 1
+            return by_driver + len(list(started.job.run.windows.glob("*.json")))
+
+        yield OpenRun(started.job.config, lambda: StepReader(*ray.get(first_window), fetch), count_windows)
+
+
+def read_batches(run: OpenRun) -> ReadingSpeed:
+    """Reads all micro-batches of a run."""
     from raylm.data.batching.prefetch import BatchReader
-    from raylm.data.batching.reader import iter_planned_batches
-    from raylm.data.batching.sampler import plan_run
-    from raylm.data.tokenization import pipeline
-    from raylm.utils.cluster import connect_to_ray
 
-    pipeline.SMALL_BYTES = -1
-    section = DataConfig.model_validate({"train": path, "max_seq_len": 1024, "cache": cache or False})
-    source = pipeline.TokenizerSource(folder, "bench")
-    with connect_to_ray(None, num_cpus=2):
-        watch = _Watch()
-        watch.start()
-        started = time.perf_counter()
-        _, report = pipeline.tokenize_files(section.train, section, source)
-        result: dict[str, float] = {"tokens": report.tokens, "seconds": time.perf_counter() - started}
-        watch.stop()
-        result |= {"driver_mib": watch.driver, "worker_mib": watch.worker}
-        if not cache:
-            return result
-        started = time.perf_counter()
-        tokens, _ = pipeline.tokenize_files(section.train, section, source)
-        result["cached_seconds"] = time.perf_counter() - started
-        plan = plan_run(
-            tokens.lengths, max_seq_len=1024, packing=True, shuffle=True, seed=0, num_epochs=1, global_batch_size=16
-        )
-        result["padding"] = 1 - report.tokens / (plan.epochs[0].num_packed_sequences * 1024)
-        reader = BatchReader(ModelConfig(path=folder))
-
-        def batches(start: int) -> Iterator[Any]:
-            return reader.read(iter_planned_batches(tokens, plan, 8, start_step=start))
-
-        for name, start in (("warm", 0), ("first_batch_0", 0), ("first_batch_90", int(plan.num_steps * 0.9))) * 3:
-            started = time.perf_counter()
-            stream = batches(start)
-            next(stream)
-            result[name] = min(result.get(name, 1e9), time.perf_counter() - started)
-            for _ in stream:
-                pass
-        started = time.perf_counter()
-        count = sum(batch.num_tokens for batch in batches(0))
-        result["delivered"] = count / (time.perf_counter() - started)
-    return result
+    reader = BatchReader(run.config.model)
+    started = time.perf_counter()
+    started_cpu = time.process_time()
+    batches = reader.read(run.make_step_reader().iter_batches(run.config.training.micro_batch_size))
+    num_tokens = sum(batch.num_tokens for batch in batches)
+    cpu_s = time.process_time() - started_cpu
+    return ReadingSpeed(num_tokens / cpu_s, num_tokens / (time.perf_counter() - started), run.count_windows())
 
 
-def _pass(folder: Path, path: Path, cache: Path | None = None) -> dict[str, float]:
-    command = [sys.executable, __file__, "--one-pass", str(folder), str(path), str(cache or "")]
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
-    return dict(json.loads(done.stdout.splitlines()[-1]))
+def measure_reading(piece: CachedPiece, num_tokens: float, *, micro_batch_size: int, passes: int) -> list[ReadingSpeed]:
+    """Returns the speed of each pass over data with about this many tokens."""
+    num_copies = math.ceil(num_tokens / piece.num_tokens)
+    with open_run(piece, num_copies, {"training.micro_batch_size": micro_batch_size}) as run:
+        speeds = [read_batches(run) for _ in range(passes)]
+    print(f"{num_copies * piece.num_tokens:,} tokens:", *speeds, sep="\n  ", flush=True)
+    return speeds
 
 
-def _rate(found: dict[str, float], start: dict[str, float]) -> float:
-    return (found["tokens"] - start["tokens"]) / (found["seconds"] - start["seconds"])
+def measure_spilled_mib() -> float:
+    """Returns how much the object store has written to disk since Ray started. Ray has no public function for it."""
+    import ray
+    from ray._private.internal_api import get_memory_info_reply, get_state_from_address
+
+    state = get_state_from_address(ray.get_runtime_context().gcs_address)
+    return get_memory_info_reply(state).store_stats.spilled_bytes_total / 2**20
+
+
+def compare_reading(model: Path, small_tokens: float, large_tokens: float, *, rounds: int) -> dict[str, object]:
+    """Returns the results for the speed of reading."""
+    chats = load_chats()
+    random.Random(0).shuffle(chats)
+    lines = list(format_rows(chats))
+    piece = cache_piece(model.with_name("chats.jsonl"), lines, model, max_seq_len=4096)
+    default_piece = cache_piece(piece.file, lines, model, max_seq_len=DataConfig.model_fields["max_seq_len"].default)
+    with connect_to_ray(None, num_cpus=NUM_CPUS) as ray:
+        store_bytes = ray.cluster_resources()["object_store_memory"]
+        small = measure_reading(piece, small_tokens, micro_batch_size=2, passes=SMALL_PASSES)
+        large = []
+        for _ in range(rounds):
+            large += measure_reading(piece, large_tokens, micro_batch_size=2, passes=1)
+            small += measure_reading(piece, small_tokens, micro_batch_size=2, passes=SMALL_PASSES)
+        default = measure_reading(default_piece, small_tokens, micro_batch_size=1, passes=1)
+        spilled_mib = measure_spilled_mib()
+    small_row = summarize_speeds(small)
+    large_row = summarize_speeds(large)
+    ratios = {unit: round(large_row[unit] / small_row[unit], 3) for unit in ("tokens per CPU s", "tokens/s")}
+    return {
+        **{f"large over small data, {unit}": ratio for unit, ratio in ratios.items()},
+        "object store over large data": round(store_bytes / (large_tokens * BYTES_PER_TOKEN), 3),
+        "spilled, MiB": round(spilled_mib),
+        f"{small_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": small_row,
+        f"{large_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": large_row,
+        f"{small_tokens / 1e6:g}M tokens, micro-batches of 1 x {default_piece.max_seq_len}": summarize_speeds(default),
+    }
+
+
+def summarize_speeds(speeds: Sequence[ReadingSpeed]) -> dict[str, int]:
+    """Returns the medians of some passes."""
+    return {
+        "tokens per CPU s": round(median(speed.tokens_per_cpu_s for speed in speeds)),
+        "tokens/s": round(median(speed.tokens_per_s for speed in speeds)),
+        "windows": speeds[0].num_windows,
+    }
+
+
+def measure_memory(piece: CachedPiece, num_copies: int) -> MemoryUse:
+    """Runs through the steps of all windows, without making tensors. Needs a process that has not run anything else."""
+    with watch_processes() as usages, open_run(piece, num_copies, {"data.window_bytes": SMALL_WINDOW_BYTES}) as run:
+        steps = run.make_step_reader().iter_batches(GLOBAL_BATCH_SIZE)
+        next(steps)
+        time.sleep(IDLE_S)
+        num_early_windows = run.count_windows()
+        for _ in steps:
+            pass
+        num_windows = run.count_windows()
+        (feeder,) = (usage for usage in list(usages.values()) if usage.name.startswith("ray::Feeder"))
+    return MemoryUse(usages[os.getpid()].peak_mib, feeder.peak_mib, num_windows, num_early_windows)
+
+
+def compare_memory(model: Path, small_rows: float, large_rows: float) -> dict[str, object]:
+    """Returns the results for memory."""
+    chats = (make_chat(f"What is {n} + {n % 97}?", f"{n + n % 97}") for n in range(SHORT_ROWS_PER_PIECE))
+    piece = cache_piece(model.with_name("sums.jsonl"), list(format_rows(chats)), model, max_seq_len=1024)
+    uses = []
+    for num_rows in (small_rows, large_rows):
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            uses.append(process.submit(measure_memory, piece, math.ceil(num_rows / SHORT_ROWS_PER_PIECE)).result())
+        print(f"{num_rows:,.0f} rows: {uses[-1]}", flush=True)
+    small, large = uses
+    return {
+        "growth of the driver, MiB": round(large.driver_mib - small.driver_mib),
+        "growth of the feeder, MiB": round(large.feeder_mib - small.feeder_mib),
+        f"{small_rows:,.0f} rows": summarize_memory(small),
+        f"{large_rows:,.0f} rows": summarize_memory(large),
+    }
+
+
+def summarize_memory(use: MemoryUse) -> dict[str, int]:
+    """Returns a row of the results."""
+    return {
+        "driver, MiB": round(use.driver_mib),
+        "feeder, MiB": round(use.feeder_mib),
+        "windows": use.num_windows,
+        "windows read before the first step": use.num_early_windows,
+    }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tokenizer")
-    parser.add_argument("--rows", type=int, default=34_000)
-    parser.add_argument("--times", type=int, default=10)
-    parser.add_argument("--growth", type=int, default=50)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--one-pass", nargs=3, help=argparse.SUPPRESS)
+    parser.add_argument("--only", choices=["reading", "memory"])
+    parser.add_argument("--tokens", type=float, nargs=2, default=[15e6, 500e6], metavar=("SMALL", "LARGE"))
+    parser.add_argument("--rows", type=float, nargs=2, default=[1e5, 1e7], metavar=("SMALL", "LARGE"))
+    parser.add_argument("--rounds", type=int, default=1, help="number of passes over the large data of --tokens")
     options = parser.parse_args()
-    logging.basicConfig(level=logging.ERROR)
-    if options.one_pass:
-        print(json.dumps(_one_pass(*options.one_pass)))
-        return
-    pairs = _pairs()
-    chosen = [pairs[n % len(pairs)] for n in range(options.rows)]
-    conversations = [
-        [{"role": "user", "content": question}, {"role": "assistant", "content": answer}] for question, answer in chosen
-    ]
+    # PyTorch and Ray read these variables when they are imported.
+    store_bytes = round(options.tokens[1] * BYTES_PER_TOKEN / 2)
+    os.environ.update(WORKER_ENVIRONMENT, RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES=str(store_bytes))
+    result: dict[str, object] = {}
     with tempfile.TemporaryDirectory() as scratch:
-        folder = Path(scratch) / "tokenizer"
-        tokenizer = _tokenizer(options.tokenizer)
-        tokenizer.save_pretrained(folder)
-        lines = [json.dumps({"messages": conversation}) + "\n" for conversation in conversations]
-        files = {1: lines, options.times: lines, options.growth: lines, 0: lines[:8]}
-        paths = {times: Path(scratch) / f"{times}.jsonl" for times in files}
-        for times, part in files.items():
-            with paths[times].open("w") as file:
-                for _ in range(times or 1):
-                    file.writelines(part)
-        gc.collect()
-        gc.freeze()  # the conversations held here would be walked again and again
-        raw: list[float] = []
-        peer: list[float] = []
-        ours: list[float] = []
-        starts = [_pass(folder, paths[0])]
-        peer_start = _datasets_map(tokenizer, conversations[:8])
-        for number in range(options.rounds):
-            raw.append(_raw(tokenizer, conversations))
-            tokens, seconds = _datasets_map(tokenizer, conversations)
-            peer.append((tokens - peer_start[0]) / (seconds - peer_start[1]))
-            starts.append(_pass(folder, paths[0]))
-            start = min(starts, key=lambda found: found["seconds"])
-            ours.append(_rate(_pass(folder, paths[options.times]), start))
-            raw.append(_raw(tokenizer, conversations))
-            print(
-                f"round {number}: raw {raw[-2]:,.0f} and {raw[-1]:,.0f}, datasets.map {peer[-1]:,.0f}, "
-                f"raylm {ours[-1]:,.0f} tokens/s after {start['seconds']:.1f} s for the start of workers",
-                flush=True,
-            )
-        small = _pass(folder, paths[1], Path(scratch) / "cache")
-        print(
-            f"padding at 1,024: {small['padding']:.2%}; a cached run starts in {small['cached_seconds']:.2f} s and "
-            f"delivers {small['delivered']:,.0f} tokens/s in packed batches; first batch after "
-            f"{small['first_batch_0']:.2f} s at 0 %, {small['first_batch_90']:.2f} s at 90 % of an epoch",
-            flush=True,
-        )
-        result = {
-            "raylm, tokens/s": round(statistics.median(ours)),
-            "compared with the tokenizer alone": round(statistics.median(ours) / statistics.median(raw), 3),
-            "compared with datasets.map": round(statistics.median(ours) / statistics.median(peer), 3),
-            "speed with 10 times the data": round(statistics.median(ours) / _rate(small, start), 3),
-            "time to the first batch at 90 % of an epoch, over 0 %": round(
-                small["first_batch_90"] / small["first_batch_0"], 3
-            ),
-            "from the cache, tokens/s": round(small["delivered"]),
-        }
-        if options.growth:
-            large = _pass(folder, paths[options.growth])
-            print(
-                f"memory, driver and largest worker: {small['driver_mib']:.0f} and {small['worker_mib']:.0f} MiB for "
-                f"{small['tokens']:,} tokens, {large['driver_mib']:.0f} and {large['worker_mib']:.0f} for "
-                f"{large['tokens']:,}, at {_rate(large, start):,.0f} tokens/s"
-            )
-            result["memory with 50 times the data"] = round(
-                max(large["driver_mib"] / small["driver_mib"], large["worker_mib"] / small["worker_mib"]), 3
-            )
+        model = Path(scratch) / "model"
+        save_model(model)
+        if options.only != "memory":
+            result |= compare_reading(model, *options.tokens, rounds=options.rounds)
+        if options.only != "reading":
+            result |= compare_memory(model, *options.rows)
     print(json.dumps(result))
 
 

@@ -10,6 +10,7 @@ is one JSON object.
 import argparse
 import json
 import os
+import random
 import subprocess
 import sys
 import tempfile
@@ -21,7 +22,6 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from benchmarks.windows import make_model, write_texts
 from raylm.config.load import to_yaml
 from raylm.runs.metrics import read_metrics
 
@@ -29,6 +29,27 @@ COMMAND_LINE = [sys.executable, "-m", "raylm.cli", "train", "run.yaml"]
 PYTHON_API = [sys.executable, "-c", "import raylm; raylm.train('run.yaml')"]
 SPINNING = {"GOMP_SPINCOUNT": "300000"}
 """The number of spins without OMP_WAIT_POLICY. It has priority over the policy."""
+
+
+def write_texts(file: Path) -> None:
+    """Writes 200 rows of 30 to 120 made-up words."""
+    draw = random.Random(0)
+    words = ["".join(draw.choices("abcdefghijklmnopqrstuvwxyz", k=draw.randint(2, 9))) for _ in range(5000)]
+    texts = [" ".join(draw.choices(words, k=draw.randint(30, 120))) for _ in range(200)]
+    file.write_text("\n".join(json.dumps({"text": text}) for text in texts))
+
+
+def make_model(folder: Path) -> str:
+    """Saves a Llama of 3M parameters, and returns its path."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    from tests.tiny import build_tokenizer
+
+    tokenizer = build_tokenizer()
+    tokenizer.save_pretrained(folder)
+    sizes = {"hidden_size": 256, "intermediate_size": 768, "num_hidden_layers": 4, "num_attention_heads": 4}
+    LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes)).save_pretrained(folder)
+    return str(folder)
 
 
 @contextmanager
@@ -65,7 +86,7 @@ def main() -> None:
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in cases}
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
-        write_texts(folder / "texts.jsonl", 1)
+        write_texts(folder / "texts.jsonl")
         settings = {
             "model.path": make_model(folder / "model"),
             "data": {"train": "texts.jsonl", "max_seq_len": 1024, "cache": False},
@@ -74,8 +95,6 @@ def main() -> None:
             "export.enabled": False,
             "metrics.report_to": [],
         }
-        rows = (folder / "texts.jsonl").read_text().splitlines()[:200]
-        (folder / "texts.jsonl").write_text("\n".join(rows))
         (folder / "run.yaml").write_text(to_yaml(settings))
         for _ in range(options.rounds):
             for name, (command, variables, is_busy) in cases.items():

@@ -1,0 +1,264 @@
+"""Compares the speed of raylm's tokenizing with the tokenizer alone and with `datasets.map`.
+
+    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 34000] [--rounds 3]
+
+All three tokenize the same conversations with the same ChatML template and byte-level tokenizer:
+- `encode_batch_fast` on rendered texts, the upper limit, because it does no parsing, rendering or masks
+- `datasets.map` with `apply_chat_template` and two processes, without the time of their start
+- raylm on a Ray with two CPUs: it indexes the file, tokenizes its pieces, and writes them to an empty cache
+
+raylm tokenizes the file twice in each round. The first pass gives the tokens per CPU second of all processes, including
+the start of Ray and of its workers. The second pass finds the workers running, and gives the tokens/s for the
+comparisons. Each number is the median over rounds in which the three take turns. If RAYLM_SHARED is set, it contains
+the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they are generated. The last line of
+stdout is one JSON object.
+"""
+
+import argparse
+import gc
+import json
+import os
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from itertools import cycle, islice
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+import psutil
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from raylm.config.data import DataConfig
+from raylm.data.sources.pieces import scan_range
+from raylm.utils.cluster import connect_to_ray, set_default_variables
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+Chat = list[dict[str, str]]
+
+SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+CHATML = (
+    "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+CHATML_WITH_MASKS = CHATML.replace(
+    "{{ message['content'] }}<|im_end|>",
+    "{% if message['role'] == 'assistant' %}{% generation %}{{ message['content'] }}<|im_end|>{% endgeneration %}"
+    "{% else %}{{ message['content'] }}<|im_end|>{% endif %}",
+)
+NUM_CPUS = 2
+SAMPLE_INTERVAL_S = 0.1
+
+
+@dataclass(slots=True)
+class ProcessUsage:
+    """What a process has used while it was watched.
+
+    name: its last title, such as `ray::Feeder`.
+    peak_mib: resident memory without shared pages, so without libraries and Ray's object store.
+    """
+
+    name: str = ""
+    cpu_s: float = 0.0
+    peak_mib: float = 0.0
+
+
+@dataclass(slots=True)
+class TokenizingRates:
+    """The measurements of each round. All are tokens/s by the clock, unless their names have another unit."""
+
+    alone: list[float] = field(default_factory=list)
+    datasets_map: list[float] = field(default_factory=list)
+    raylm: list[float] = field(default_factory=list)
+    raylm_per_cpu_s: list[float] = field(default_factory=list)
+    index_bytes_per_cpu_s: list[float] = field(default_factory=list)
+
+
+@contextmanager
+def watch_processes() -> Iterator[dict[int, ProcessUsage]]:
+    """Yields the usage of this process and of the descendants that start within the block, by process id. It is
+    complete after the block. The processes are sampled, because Ray does not report the CPU time of ended workers."""
+    this_process = psutil.Process()
+    earlier_children = set(this_process.children(recursive=True))
+    usages: dict[int, ProcessUsage] = {}
+    is_over = threading.Event()
+    start_cpu_s = time.process_time()
+
+    def sample() -> None:
+        for process in {this_process, *this_process.children(recursive=True)} - earlier_children:
+            with suppress(psutil.Error), process.oneshot():
+                usage = usages.setdefault(process.pid, ProcessUsage())
+                memory = process.memory_info()
+                usage.peak_mib = max(usage.peak_mib, (memory.rss - memory.shared) / 2**20)
+                usage.cpu_s = process.cpu_times().user + process.cpu_times().system
+                usage.name = process.name()
+
+    def watch() -> None:
+        while not is_over.wait(SAMPLE_INTERVAL_S):
+            sample()
+        sample()
+        usages[this_process.pid].cpu_s = time.process_time() - start_cpu_s - time.thread_time()
+
+    thread = threading.Thread(target=watch)
+    thread.start()
+    try:
+        yield usages
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def make_chat(question: str, answer: str) -> Chat:
+    """Returns a conversation of one turn."""
+    return [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+
+
+def load_chats() -> list[Chat]:
+    """Returns some thousand conversations of about 180 tokens."""
+    files = [SHARED / "gsm8k_train_alpaca_format.json", SHARED / "llamafactory-demo/alpaca_en_demo.json"]
+    if all(file.is_file() for file in files):
+        rows = [row for file in files for row in json.loads(file.read_text())]
+        return [make_chat(f"{row['instruction']}\n{row.get('input') or ''}".strip(), row["output"]) for row in rows]
+    text = "the model answers a question about numbers and words with care while reading long stories"
+    words = text.split()
+    questions = [" ".join(words[(n * k) % len(words)] for k in range(40 + n % 60)) for n in range(8000)]
+    answers = [" ".join(words[: 5 + n % 9] * (4 + n % 16)) for n in range(8000)]
+    return list(map(make_chat, questions, answers))
+
+
+def load_tokenizer(chats: Sequence[Chat], folder: str | None = None) -> "PreTrainedTokenizerBase":
+    """Returns a tokenizer with ChatML: the one in a folder, else GPT-2's, else one that is trained on the chats."""
+    from transformers import AutoTokenizer
+
+    from tests.tiny import build_tokenizer
+
+    gpt2 = SHARED / "tokenizers/gpt2"
+    if folder or gpt2.is_dir():
+        tokenizer = AutoTokenizer.from_pretrained(folder or gpt2)
+        tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
+    else:
+        tokenizer = build_tokenizer().train_new_from_iterator(map(render_chat, chats), 1000, show_progress=False)
+    tokenizer.chat_template = CHATML
+    return tokenizer
+
+
+def render_chat(chat: Chat) -> str:
+    """Returns a conversation in ChatML."""
+    return "".join(f"<|im_start|>{message['role']}\n{message['content']}<|im_end|>\n" for message in chat)
+
+
+def format_rows(chats: Iterable[Chat]) -> Iterator[str]:
+    """Yields the lines of a file of JSON Lines. They are ASCII, so each character is a byte."""
+    return (json.dumps({"messages": chat}) + "\n" for chat in chats)
+
+
+def measure_tokenizer(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[Chat]) -> float:
+    """Returns the tokens/s of the tokenizer alone."""
+    texts = list(map(render_chat, chats))
+    started = time.perf_counter()
+    encodings = tokenizer.backend_tokenizer.encode_batch_fast(texts, add_special_tokens=False)
+    return sum(len(encoding.ids) for encoding in encodings) / (time.perf_counter() - started)
+
+
+def measure_datasets_map(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[Chat]) -> float:
+    """Returns the tokens/s of `datasets.map`, without the time that it needs for eight conversations."""
+    import datasets
+
+    datasets.disable_caching()
+    datasets.disable_progress_bars()
+
+    def encode(batch: dict[str, Any]) -> dict[str, Any]:
+        encoded = tokenizer.apply_chat_template(
+            batch["messages"], chat_template=CHATML_WITH_MASKS, return_dict=True, return_assistant_tokens_mask=True
+        )
+        return {"input_ids": encoded["input_ids"], "assistant_masks": encoded["assistant_masks"]}
+
+    seconds = []
+    for part in (chats[:8], chats):
+        dataset = datasets.Dataset.from_dict({"messages": part})
+        with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):
+            started = time.perf_counter()
+            tokenized = dataset.map(encode, batched=True, num_proc=NUM_CPUS, remove_columns=["messages"])
+            seconds.append(time.perf_counter() - started)
+    return sum(map(len, tokenized["input_ids"])) / (seconds[1] - seconds[0])
+
+
+def measure_index(file: Path) -> float:
+    """Returns the bytes per CPU second with which the pieces of JSON Lines are found."""
+    started = time.process_time()
+    pieces = list(scan_range(0, str(file), 0, file.stat().st_size, DataConfig.model_fields["piece_bytes"].default))
+    return sum(piece.num_bytes for piece in pieces) / (time.process_time() - started)
+
+
+def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
+    """Reads all windows of a file with an empty cache, as a run with `training.num_epochs` does. Returns the number of
+    tokens."""
+    from raylm.data.sources.resolve import list_files
+    from raylm.data.tokenization.source import TokenizerSource
+    from raylm.data.tokenization.window_reader import WindowReader, open_dataset
+
+    with tempfile.TemporaryDirectory() as scratch:
+        config = DataConfig.model_validate({"train": str(file), "cache": scratch})
+        source = TokenizerSource(str(tokenizer_folder), "benchmark")
+        dataset = open_dataset(config.train, list_files(config.train), config, source, seed=0, scratch=Path(scratch))
+        return sum(report.tokens for _, report in WindowReader(dataset, "benchmark").read_all())
+
+
+def measure_raylm(file: Path, tokenizer_folder: Path) -> tuple[float, float]:
+    """Returns the tokens per CPU second of a first pass on a new Ray, and the tokens/s of a second pass."""
+    with ExitStack() as stack:
+        with watch_processes() as usages:
+            stack.enter_context(connect_to_ray(None, num_cpus=NUM_CPUS))
+            num_tokens = tokenize_with_raylm(file, tokenizer_folder)
+        cpu_s = sum(usage.cpu_s for usage in usages.values())
+        started = time.perf_counter()
+        tokenize_with_raylm(file, tokenizer_folder)
+        return num_tokens / cpu_s, num_tokens / (time.perf_counter() - started)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tokenizer")
+    parser.add_argument("--rows", type=int, default=34_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    options = parser.parse_args()
+    chats = list(islice(cycle(load_chats()), options.rows))
+    tokenizer = load_tokenizer(chats, options.tokenizer)
+    rates = TokenizingRates()
+    with tempfile.TemporaryDirectory() as scratch:
+        file = Path(scratch) / "chats.jsonl"
+        file.write_text("".join(format_rows(chats)))
+        tokenizer_folder = Path(scratch) / "tokenizer"
+        tokenizer.save_pretrained(tokenizer_folder)
+        gc.freeze()  # else each garbage collection would visit all conversations
+        for number in range(options.rounds):
+            rates.alone.append(measure_tokenizer(tokenizer, chats))
+            rates.datasets_map.append(measure_datasets_map(tokenizer, chats))
+            rates.index_bytes_per_cpu_s.append(measure_index(file))
+            per_cpu_s, per_s = measure_raylm(file, tokenizer_folder)
+            rates.raylm_per_cpu_s.append(per_cpu_s)
+            rates.raylm.append(per_s)
+            print(
+                f"round {number}: tokenizer alone {rates.alone[-1]:,.0f}, datasets.map {rates.datasets_map[-1]:,.0f}, "
+                f"raylm {per_s:,.0f} tokens/s",
+                flush=True,
+            )
+    result = {
+        "raylm, tokens/s": round(median(rates.raylm)),
+        "compared with the tokenizer alone": round(median(rates.raylm) / median(rates.alone), 3),
+        "compared with datasets.map": round(median(rates.raylm) / median(rates.datasets_map), 3),
+        "tokens per CPU s of all processes, with their start": round(median(rates.raylm_per_cpu_s)),
+        "indexing, MB per CPU s": round(median(rates.index_bytes_per_cpu_s) / 1e6),
+    }
+    print(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main()
