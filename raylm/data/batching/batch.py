@@ -104,10 +104,16 @@ class PackedBatch:
 
 def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
     """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss."""
-    columns = join_sequences(input_ids, loss_masks).values()
-    ids, labels, lengths = (torch.tensor(column, dtype=torch.int64) for column in columns)
-    positions = torch.arange(len(ids)) - (lengths.cumsum(0) - lengths).repeat_interleave(lengths)
-    return PackedBatch(ids[None], positions[None], labels, lengths, int((labels != IGNORE_INDEX).sum()))
+    # NumPy computes all values. Operations of PyTorch on such small tensors would halve the speed of reading.
+    ids, labels, lengths = (column.astype(np.int64) for column in join_sequences(input_ids, loss_masks).values())
+    positions = np.arange(len(ids)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
+    return PackedBatch(
+        input_ids=torch.from_numpy(ids[None]),
+        position_ids=torch.from_numpy(positions[None]),
+        labels=torch.from_numpy(labels),
+        seq_lengths=torch.from_numpy(lengths),
+        loss_tokens=int(np.count_nonzero(labels != IGNORE_INDEX)),
+    )
 
 
 def make_empty_batch() -> PackedBatch:
