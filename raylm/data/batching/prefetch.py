@@ -4,6 +4,7 @@ Each worker decodes its own images, because pixels need many times the memory of
 spent in Pillow and NumPy, where threads run in parallel.
 """
 
+import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -36,6 +37,7 @@ class BatchReader:
     def __init__(self, model_config: ModelConfig) -> None:
         """model_config: the model, whose processor is loaded for the first image."""
         self._model_config = model_config
+        self._tokens_lock = threading.Lock()
 
     def read(self, batches: Iterable[BatchIndices]) -> Iterator[PackedBatch]:
         """Yields the batches, in order. Raises a DataError of `batches` only after all batches before it."""
@@ -57,9 +59,12 @@ class BatchReader:
             yield failed
 
     def _read(self, indices: BatchIndices) -> PackedBatch:
-        sequences = gather_sequences(indices.table, indices.rows)
+        # Arrow releases the GIL for each sequence. Threads that pass it back and forth need four times the CPU time.
+        with self._tokens_lock:
+            sequences = gather_sequences(indices.table, indices.rows)
+            tokens = collate(sequences.input_ids, sequences.loss_masks)
         batch = replace(
-            collate(sequences.input_ids, sequences.loss_masks),
+            tokens,
             step=indices.step,
             eval_set=indices.epoch,
             rows=sequences.rows,
