@@ -241,7 +241,7 @@ def main() -> None:
         for number in range(options.rounds):
             rates.alone.append(measure_tokenizer(tokenizer, chats))
             rates.datasets_map.append(measure_datasets_map(tokenizer, chats))
-            rates.index_bytes_per_cpu_s.append(measure_index(file))
+            rates.index_bytes_per_cpu_s += [measure_index(file) for _ in range(3)]
             per_cpu_s, per_s = measure_raylm(file, tokenizer_folder)
             rates.raylm_per_cpu_s.append(per_cpu_s)
             rates.raylm.append(per_s)
