@@ -150,11 +150,15 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         if fetch:
             fetch(0, 1)  # in a real run, the feeder starts while the workers load the model
 
+        def make_step_reader() -> StepReader:
+            shared_table, shared_order = ray.get(first_window)
+            return StepReader(shared_table, shared_order, fetch)
+
         def count_windows() -> int:
             by_driver = order.num_windows if prepared.is_fully_read else 1
             return by_driver + len(list(started.job.run.windows.glob("*.json")))
 
-        yield OpenRun(started.job.config, lambda: StepReader(*ray.get(first_window), fetch), count_windows)
+        yield OpenRun(started.job.config, make_step_reader, count_windows)
 
 
 def read_batches(run: OpenRun) -> ReadingSpeed:
