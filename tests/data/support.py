@@ -1,17 +1,26 @@
 """Helpers for the tests of the data pipeline."""
 
+import gzip
+import json
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.row_tokenizer import RowTokenizer
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.windows import PiecePart
+from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
 
 
 def user(text: str) -> dict[str, Any]:
@@ -46,6 +55,65 @@ def table_of(texts: list[str | None]) -> pa.Table:
     """Returns raw rows of one file. None is a row with a problem."""
     rows = [RawRow(place, place + 1, text, "" if text else "is broken.") for place, text in enumerate(texts)]
     return build_raw_table(0, rows)
+
+
+def write_rows(path: Path, rows: Iterable[Any]) -> Path:
+    """Writes JSON Lines, compressed if the name ends with .gz. A string is written as it is."""
+    content = "".join((row if isinstance(row, str) else json.dumps(row)) + "\n" for row in rows).encode()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(gzip.compress(content) if path.suffix == ".gz" else content)
+    return path
+
+
+def make_texts(numbers: Iterable[int]) -> list[dict[str, str]]:
+    """Returns rows of 25 bytes each, including the end of the line."""
+    return [{"text": f"number {number:05d}"} for number in numbers]
+
+
+def make_data_config(folder: Path, train: Any, **options: Any) -> DataConfig:
+    """Returns the section `data`, with its cache in `folder`. train: its value, or the path of a file."""
+    train = str(train) if isinstance(train, Path) else train
+    return DataConfig.model_validate({"train": train, "cache": str(folder / "cache"), "max_seq_len": 64, **options})
+
+
+def make_piece_source(folder: Path, train: Any, *, seed: int = 0, **options: Any) -> PieceSource:
+    """Returns the source of small pieces, with its cache and its scratch folder in `folder`."""
+    config = make_data_config(folder, train, **{"piece_bytes": 256, **options})
+    return PieceSource(tuple(list_files(config.train)), config, seed, folder / "scratch")
+
+
+def open_windows(model: Path, folder: Path, train: Any, **options: Any) -> WindowedDataset:
+    """Opens datasets, with the cache and the scratch folder in `folder`."""
+    config = make_data_config(folder, train, **options)
+    source = TokenizerSource(str(model), "tiny")
+    return open_dataset(config.train, list_files(config.train), config, source, seed=0, scratch=folder / "scratch")
+
+
+def fill_cache(dataset: WindowedDataset) -> int:
+    """Reads each piece by itself, which needs no Ray. Returns the number of pieces that were not in the cache."""
+    windows = [[PiecePart(piece, 0, piece.num_rows)] for piece in dataset.pieces]
+    reader = WindowReader(replace(dataset, windows=windows), "test")
+    for number in range(len(windows)):
+        reader.read(number)
+    return reader.num_tokenized
+
+
+def make_token_table(tokens: Iterable[int]) -> TokenTable:
+    """Returns a sequence for each number: 2 to 4 tokens with this id. Its digest is the number too."""
+    rows = []
+    for index, token in enumerate(tokens):
+        length = 2 + token % 3
+        head = {"file": 0, "index": index, "line": index + 1, "first": 0, "reason": "", "digest": token, "prompt": 0}
+        rows.append(
+            {
+                **head,
+                "length": length,
+                "loss_tokens": length,
+                "input_ids": [token] * length,
+                "loss_mask": [True] * length,
+            }
+        )
+    return make_table([pa.Table.from_pylist(rows, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]
 
 
 def at_once(work: Callable[[], None], count: int = 4) -> None:

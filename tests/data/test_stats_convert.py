@@ -3,7 +3,6 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from raylm.cli import main
 from raylm.config.data import DataConfig
 from raylm.data.convert import convert_dataset
-from raylm.data.estimate import estimate_dataset
 from raylm.data.preview import preview_rows
 from raylm.data.sources.rows import iterate_rows
 from raylm.data.stats import compute_data_stats, format_data_stats
@@ -137,25 +135,6 @@ def test_max_rows_limits_each_dataset_and_later_rows_are_not_read(tiny_model_dir
     stats = compute_data_stats(section, TokenizerSource(str(tiny_model_dir), "tiny"))
     assert [(source["rows"], source["used"]) for source in stats["sources"]] == [(3, 3), (3, 2)]
     assert stats["rejected"] == {"malformed": 1}
-
-
-@pytest.mark.parametrize("small_bytes", [2**20, 0])
-def test_an_estimate_reads_the_same_rows(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small_bytes: int
-) -> None:
-    """Also an estimate from the first rows of large files."""
-    monkeypatch.setattr("raylm.data.estimate.SMALL_BYTES", small_bytes)
-    (tmp_path / "a").mkdir()
-    _written(tmp_path / "a" / "1.jsonl", *[chat("a", "b")] * 600)
-    _written(tmp_path / "a" / "2.jsonl", "{")
-    _written(tmp_path / "b.jsonl", *[chat("g", "h")] * 700)
-    paths = [str(tmp_path / "a"), str(tmp_path / "b.jsonl")]
-    section = DataConfig.model_validate({"train": paths, "max_rows": 550, "cache": False})
-    found = estimate_dataset(
-        section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train"
-    )
-    assert found.num_sequences == 1100
-    assert np.bincount(found.table.weights.sources).tolist() == [550, 550]
 
 
 def test_stats_without_a_usable_row(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ import psutil
 import pytest
 import yaml
 from openai import OpenAI
-
 from raylm.data.tokenization.pipeline import SMALL_BYTES
+
 from raylm.runs.metrics import read_events
 from tests.conftest import command_line, is_running
 from tests.ports import free_port

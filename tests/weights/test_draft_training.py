@@ -12,7 +12,7 @@ import torch
 import raylm
 from raylm.config.draft import DistillDraftConfig
 from raylm.config.load import load_config
-from raylm.data.batching.sampler import plan_run
+from raylm.data.batching.sampler import PackingOptions, plan_run
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.weights.draft_training import _choose_seq_len, _make_train_config, split_held_out
 from tests.tiny import build_tiny_model, build_tokenizer
@@ -80,10 +80,7 @@ def test_training_takes_whole_rows_and_reaches_its_steps(tmp_path: Path, tiny_mo
     lengths = np.array([5, 6])
     plan = plan_run(
         lengths,
-        max_seq_len=900,
-        packing=True,
-        shuffle=True,
-        seed=0,
+        PackingOptions(900, packing=True, shuffle=True, seed=0),
         num_epochs=resolved.training.max_epochs,
         global_batch_size=4,
         max_steps=resolved.training.max_steps,

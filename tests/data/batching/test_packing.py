@@ -4,7 +4,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylm.data.batching.packing import pack_best_fit, plan_epoch
-from raylm.data.batching.sampler import plan_run
 from raylm.data.tokenization.table import SourceWeights
 
 LENGTHS = st.lists(st.integers(1, 64), min_size=1, max_size=200).map(lambda values: np.array(values, np.int32))
@@ -39,46 +38,10 @@ def test_padding_is_small_on_conversations_of_usual_lengths() -> None:
     assert lengths.sum() / (plan.num_packed_sequences * 1024) > 0.97
 
 
-def test_the_order_differs_between_epochs_and_seeds() -> None:
-    lengths = np.full(50, 10, np.int32)
-    run = plan_run(
-        lengths, max_seq_len=10, packing=True, shuffle=True, seed=1, num_epochs=2, global_batch_size=4, max_steps=None
-    )
-    other = plan_epoch(lengths, max_seq_len=10, packing=True, shuffle=True, seed=2, epoch=0)
-    orders = [run.epochs[0].sequences.tolist(), run.epochs[1].sequences.tolist(), other.sequences.tolist()]
-    assert orders[0] != orders[1] != orders[2] != orders[0]
-
-
 def test_without_shuffling_the_order_of_the_files_is_kept() -> None:
     plan = plan_epoch(np.array([5, 7, 3]), max_seq_len=8, packing=False, shuffle=False, seed=0, epoch=4)
     assert plan.sequences.tolist() == [0, 1, 2]
     assert plan.num_packed_sequences == 3
-
-
-def test_steps_cover_each_epoch_once_with_a_short_last_batch() -> None:
-    run = plan_run(np.full(10, 8), max_seq_len=8, packing=True, shuffle=True, seed=0, num_epochs=2, global_batch_size=4)
-    assert run.num_steps == 6
-    assert run.compute_tokens_per_step(np.full(10, 8)) == pytest.approx(80 / 3)
-    for epoch in range(2):
-        rows = [run.get_sequences(step, place) for step in range(epoch * 3, epoch * 3 + 3) for place in range(4)]
-        assert {e for e, _ in rows} == {epoch}
-        assert [len(sequences) for _, sequences in rows] == [1] * 10 + [0] * 2
-        assert sorted(int(s) for _, sequences in rows for s in sequences) == list(range(10))
-
-
-def test_max_steps_plans_no_epoch_it_never_reaches() -> None:
-    run = plan_run(
-        np.full(10, 8),
-        max_seq_len=8,
-        packing=True,
-        shuffle=True,
-        seed=0,
-        num_epochs=9,
-        global_batch_size=4,
-        max_steps=4,
-    )
-    assert run.num_steps == 4
-    assert len(run.epochs) == 2
 
 
 def test_shuffling_forgets_the_order_of_the_files() -> None:

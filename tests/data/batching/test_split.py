@@ -3,10 +3,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from raylm.config.data import DataConfig
-from raylm.data.batching.split import select_eval_sequences
+from raylm.data.batching.split import select_held_out
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
@@ -19,27 +20,32 @@ ROWS = np.arange(1000)
 def _table(rows: np.ndarray, digests: np.ndarray, prompts: np.ndarray | None = None) -> TokenTable:
     nothing = np.zeros(len(rows), np.int32)
     prompts = digests if prompts is None else prompts
-    return TokenTable(nothing, rows, digests, prompts, nothing, nothing, SourceWeights(nothing, np.ones(1)))
+    return TokenTable(nothing, rows, digests, prompts, SourceWeights(nothing, np.ones(1)), pa.table({}))
+
+
+def _select(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> np.ndarray:
+    """Returns (n,) bool: True for the evaluation rows of a first window."""
+    return select_held_out(table, ratio, seed=seed, num_windows=num_windows).find(table)
 
 
 @pytest.mark.parametrize(("share", "count"), [(0.05, 50), (0.5, 500), (1e-6, 1)])
 def test_the_share_is_exact_and_follows_the_seed(share: float, count: int) -> None:
-    chosen = select_eval_sequences(_table(ROWS, DIGESTS), share, seed=3)
+    chosen = _select(_table(ROWS, DIGESTS), share, seed=3)
     assert chosen.sum() == count
-    assert (chosen == select_eval_sequences(_table(ROWS, DIGESTS), share, seed=3)).all()
-    assert (chosen != select_eval_sequences(_table(ROWS, DIGESTS), share, seed=4)).any()
+    assert (chosen == _select(_table(ROWS, DIGESTS), share, seed=3)).all()
+    assert (chosen != _select(_table(ROWS, DIGESTS), share, seed=4)).any()
 
 
 def test_the_order_of_rows_does_not_matter() -> None:
     order = np.random.default_rng(2).permutation(1000)
-    chosen = select_eval_sequences(_table(ROWS, DIGESTS), 0.1, seed=0)
-    assert (select_eval_sequences(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
+    chosen = _select(_table(ROWS, DIGESTS), 0.1, seed=0)
+    assert (_select(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
 
 
 def test_copies_and_pieces_of_a_row_stay_together() -> None:
     """Each row exists twice and has two sequences. The second sequence is the same in all rows."""
     digests = np.stack([np.tile(DIGESTS[:100], 2), np.zeros(200, np.uint64)], axis=1).ravel()
-    chosen = select_eval_sequences(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
+    chosen = _select(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
     assert chosen.sum() == 80
     assert (chosen == chosen[:1, :, :1]).all()
 
@@ -75,6 +81,39 @@ def test_all_completions_of_a_prompt_are_on_the_same_side(tiny_model_dir: Path, 
 def test_rows_with_a_fixed_instruction_can_be_divided() -> None:
     """Otherwise all of them would be held out, or none."""
     prompts = np.where(ROWS < 500, 1, ROWS).astype(np.uint64)
-    chosen = select_eval_sequences(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
+    chosen = _select(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
     assert 80 < chosen.sum() < 120
     assert 20 < chosen[:500].sum() < 80
+
+
+@pytest.mark.parametrize(
+    ("ratio", "num_windows", "count"), [(0.01, 7, 70), (0.1, 5, 500), (0.1, 6, 500), (0.7, 3, 700), (1e-6, 3, 1)]
+)
+def test_the_first_window_has_the_rows_for_all_windows(ratio: float, num_windows: int, count: int) -> None:
+    """But it keeps half of its rows for training."""
+    assert _select(_table(ROWS, DIGESTS), ratio, seed=0, num_windows=num_windows).sum() == count
+
+
+def test_later_windows_lose_exactly_the_rows_with_an_evaluation_prompt() -> None:
+    """The later window has other completions for 200 prompts of the first, and 300 new prompts."""
+    first = _table(ROWS[:500], DIGESTS[:500] + 1, DIGESTS[:500])
+    later = _table(ROWS[:500], DIGESTS[300:800] + 2, DIGESTS[300:800])
+    held_out = select_held_out(first, 0.1, seed=0, num_windows=2)
+    expected = [*held_out.find(first)[300:], *[False] * 300]
+    assert held_out.find(later).tolist() == expected
+    assert any(expected)
+
+
+def test_with_a_fixed_instruction_later_windows_lose_only_copies() -> None:
+    prompts = np.ones(500, np.uint64)
+    first = _table(ROWS[:500], DIGESTS[:500], prompts)
+    held_out = select_held_out(first, 0.1, seed=0, num_windows=2)
+    expected = [*held_out.find(first)[300:], *[False] * 300]
+    assert held_out.find(_table(ROWS[:500], DIGESTS[300:800], prompts)).tolist() == expected
+    assert any(expected)
+
+
+def test_a_window_without_rows_has_no_evaluation_rows() -> None:
+    empty = _table(ROWS[:0], DIGESTS[:0])
+    assert not select_held_out(empty, 0.1, seed=0).find(_table(ROWS, DIGESTS)).any()
+    assert select_held_out(_table(ROWS, DIGESTS), 0.1, seed=0).find(empty).tolist() == []

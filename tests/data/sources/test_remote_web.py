@@ -9,13 +9,10 @@ from typing import Any
 
 import pytest
 
-from raylm.config.data import DataConfig
-from raylm.data.cache import MANIFEST
 from raylm.data.sources.files import fingerprint_file
-from raylm.data.tokenization import pipeline as store_module
-from raylm.data.tokenization.report import DataReport, RejectedRow
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, LINES, ROWS, SECRET, read, stopped_by, values_of
+from tests.data.support import make_piece_source
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -49,7 +46,7 @@ class _Handler(BaseHTTPRequestHandler):
 def web() -> Iterator[tuple[str, type[_Handler]]]:
     handler = type("Handler", (_Handler,), {"files": {}, "headers_of": {}, "cut": set()})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     yield f"http://127.0.0.1:{server.server_address[1]}", handler
     server.shutdown()
@@ -92,13 +89,6 @@ def test_a_server_that_cuts_off_is_an_error(web: Any, name: str) -> None:
     assert rows[-1].problem == "cannot be read: the server closed the connection in the middle of the file."
 
 
-def test_a_file_that_cannot_be_read_stops_the_run_behind_a_bad_row_too() -> None:
-    bad = (RejectedRow("a", 0, "malformed", "is bad."), RejectedRow("a", -1, "malformed", "cannot be read: gone."))
-    report = DataReport(used=8, rejected=bad, tokens=1, loss_tokens=1)
-    with pytest.raises(DataError, match="cannot be read: gone"):
-        report.check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
-
-
 def test_another_web_file_has_another_fingerprint(web: Any) -> None:
     """If a server sends neither time nor etag, there is no fingerprint, and the dataset is not cached."""
     address, handler = web
@@ -113,21 +103,27 @@ def test_another_web_file_has_another_fingerprint(web: Any) -> None:
     assert len(seen) == 3
 
 
-def test_what_could_not_be_read_is_not_cached(
-    ray_cluster: Any, web: Any, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The next attempt may succeed."""
-    monkeypatch.setattr(store_module, "get_file_size", lambda path: 0)  # the way of small datasets
+def test_what_could_not_be_read_is_not_cached(web: Any, tmp_path: Path) -> None:
+    """The next attempt may succeed. A bad row before the error does not hide it."""
     address, handler = web
-    handler.files["a.jsonl"] = LINES
+    handler.files["a.jsonl"] = b"{\n" + LINES
     handler.headers_of["a.jsonl"] = {"ETag": "1"}
     handler.cut.add("a.jsonl")
-    section = DataConfig.model_validate({"train": f"{address}/a.jsonl", "cache": str(tmp_path), "max_seq_len": 64})
-    source = store_module.TokenizerSource(str(tiny_model_dir), "tiny")
-    _, report = store_module.tokenize_files(section.train, section, source)
+    source = make_piece_source(tmp_path, f"{address}/a.jsonl?token={SECRET}", on_bad_row="quarantine")
     with pytest.raises(DataError, match=r"a\.jsonl: cannot be read: the server closed the connection"):
-        report.check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
+        source.list_pieces()
+    assert not source.is_quick()
     handler.cut.clear()
-    _, report = store_module.tokenize_files(section.train, section, source)
-    assert (report.used, report.rejected) == (20, ())
-    assert len(list(tmp_path.glob(f"*/{MANIFEST}"))) == 1
+    assert sum(piece.num_rows for piece in source.list_pieces()) == 21
+    assert source.is_quick()
+    assert not any(SECRET.encode() in file.read_bytes() for file in tmp_path.glob("cache/*/*"))
+
+
+def test_a_web_file_without_a_version_is_not_cached(web: Any, tmp_path: Path) -> None:
+    address, handler = web
+    handler.files["a.jsonl"] = LINES
+    source = make_piece_source(tmp_path, f"{address}/a.jsonl")
+    assert sum(piece.num_rows for piece in source.list_pieces()) == 20
+    handler.files["a.jsonl"] = LINES * 2
+    assert sum(piece.num_rows for piece in source.list_pieces()) == 40
+    assert not (tmp_path / "cache").exists()

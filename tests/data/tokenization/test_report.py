@@ -1,17 +1,28 @@
 import json
+from collections import Counter
+from dataclasses import replace
+from functools import reduce
+from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
+import pyarrow as pa
 import pytest
 
-from raylm.data.tokenization.report import DataReport, RejectedRow
+from raylm.config.data import SourceConfig
+from raylm.data.sources.raw_tables import build_raw_table, set_file
+from raylm.data.sources.readers import RawRow
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.report import DataReport, RejectedRow, make_table
 from raylm.errors import DataError
+from tests.data.support import chat, rows_of, table_of
 
 BAD = RejectedRow("a.json", 3, "malformed", "has no messages.", 12)
 LONG = RejectedRow("a.json", 5, "too_long", "has 99 tokens, more than data.max_seq_len=8.")
 
 
 def _report(*rejected: RejectedRow, used: int = 8) -> DataReport:
-    return DataReport(used=used, rejected=rejected, tokens=10, loss_tokens=5)
+    return DataReport(used, rejected, Counter(row.reason for row in rejected), tokens=10, loss_tokens=5)
 
 
 def test_the_first_malformed_row_stops_by_default() -> None:
@@ -22,10 +33,12 @@ def test_the_first_malformed_row_stops_by_default() -> None:
     )
 
 
-def test_a_fault_of_a_whole_file_stops_always() -> None:
-    fault = RejectedRow("a.json", -1, "malformed", "line 3, column 2: not valid JSON.")
-    with pytest.raises(DataError, match=r"a\.json: line 3, column 2: not valid JSON"):
-        _report(fault).check("data.train", on_bad_row="quarantine", max_bad_ratio=1)
+def test_a_file_that_cannot_be_read_is_an_error_and_not_a_rejected_row(tokenizer: Any) -> None:
+    """Also after a bad row."""
+    rows = [RawRow(0, 1, "{"), RawRow(-1, 0, None, "line 3, column 2: not valid JSON.")]
+    block = rows_of(tokenizer).tokenize(build_raw_table(0, rows))
+    with pytest.raises(DataError, match=r"^a\.json: line 3, column 2: not valid JSON"):
+        make_table([block], [SourceFile("a.json")], [SourceConfig(path="a.json")])
 
 
 def test_quarantine_continues_below_the_limit_and_writes_the_rows(tmp_path: Path) -> None:
@@ -47,6 +60,33 @@ def test_all_rows_rejected() -> None:
 
 
 def test_keys_that_are_not_used_give_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    report = DataReport(used=3, rejected=(), tokens=9, loss_tokens=3, omitted={"a": 3, "b": 3, "c": 1})
+    report = DataReport(
+        used=3, rejected=(), rejected_by_reason={}, tokens=9, loss_tokens=3, omitted={"a": 3, "b": 3, "c": 1}
+    )
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     assert caplog.messages == ["data.train: not used for training: a, b (3 rows), c (1 row)"]
+
+
+@pytest.mark.parametrize("borders", [(0, 1, 12), (0, 0, 3, 3, 8, 12, 12), tuple(range(13))])
+def test_the_reports_of_windows_add_up_to_that_of_all_rows(tokenizer: Any, borders: tuple[int, ...]) -> None:
+    """Also from their summaries, as a resumed run reads them. Only the first rejected row of each reason is kept."""
+    pair = {"prompt": "a", "chosen": "b", "rejected": "c"}
+    rows = [chat("a", "b"), {"text": ""}, {"messages": 1}, chat("a", "yes " * 80), {**chat("c", "d"), "id": 1}, pair]
+    block = rows_of(tokenizer, max_seq_len=64).tokenize(table_of([json.dumps(row) for row in rows]))
+    both = pa.concat_tables([block, set_file(block, 1)])
+    files = [SourceFile("a.json"), SourceFile("b.json", source=1)]
+    sources = [SourceConfig(path="a.json"), SourceConfig(path="b.json", weight=2)]
+    whole = make_table([both], files, sources)[1]
+    assert whole.rejected_by_reason == {"blank": 2, "malformed": 2, "too_long": 2}
+    assert (whole.used, len(whole.kinds), len(whole.omitted)) == (6, 2, 1)
+    parts = [make_table([both[start:stop]], files, sources)[1] for start, stop in pairwise(borders)]
+    assert reduce(DataReport.add, parts) == replace(whole, rejected=whole.rejected[:3])
+    stored = [DataReport.from_summary(json.loads(json.dumps(part.summarize()))) for part in parts]
+    assert reduce(DataReport.add, stored).summarize() == whole.summarize()
+
+
+def test_a_sum_is_checked_by_its_counts_and_not_by_the_rows_that_it_keeps() -> None:
+    total = _report(LONG, LONG).add(_report(LONG, LONG))
+    total.check("data.train", on_bad_row="error", max_bad_ratio=0.2)
+    with pytest.raises(DataError, match=r"4 of 20 rows are rejected \(too_long 4\).* The first: a\.json: row 5"):
+        total.check("data.train", on_bad_row="error", max_bad_ratio=0.19)

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from raylm.data.tokenization.pipeline import SMALL_BYTES
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.pipeline import SMALL_BYTES
 from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch import nodes

@@ -1,0 +1,98 @@
+"""Each row is in one window, and each window is a sample of all data."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raylm.data.batching.sampler import PackingOptions
+from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.windows import PiecePart, assign_windows
+from tests.data.remote_support import put
+from tests.data.support import make_piece_source, make_texts, write_rows
+
+FILES = [SourceFile("a/1"), SourceFile("a/2"), SourceFile("b", source=1), SourceFile("c", source=2)]
+SIZES = st.lists(st.lists(st.tuples(st.integers(1, 9), st.integers(9, 99)), max_size=6), max_size=len(FILES))
+
+
+def _make_pieces(sizes: Sequence[Sequence[tuple[int, int]]]) -> list[DataPiece]:
+    """sizes: for each file, the rows and the bytes of each piece."""
+    pieces = []
+    for file, sizes_of_file in enumerate(sizes):
+        index = 0
+        for num_rows, num_bytes in sizes_of_file:
+            pieces.append(DataPiece(file, "", num_bytes, num_rows, index, index + 1, index + num_rows))
+            index += num_rows
+    return pieces
+
+
+def _list_rows(parts: Sequence[PiecePart]) -> list[tuple[int, int]]:
+    """Returns the file and the index of each row."""
+    return [(part.piece.file, part.piece.first_index + row) for part in parts for row in range(part.start, part.stop)]
+
+
+@given(SIZES, st.none() | st.integers(1, 600), st.booleans(), st.integers(0, 3))
+def test_each_row_is_in_one_window(
+    sizes: list[list[tuple[int, int]]], window_bytes: int | None, shuffle: bool, seed: int
+) -> None:
+    pieces = _make_pieces(sizes)
+    windows = assign_windows(pieces, FILES, window_bytes=window_bytes, shuffle=shuffle, seed=seed)
+    expected = _list_rows([PiecePart(piece, 0, piece.num_rows) for piece in pieces])
+    rows = [row for parts in windows for row in _list_rows(parts)]
+    assert sorted(rows) == expected
+    assert shuffle or rows == expected
+    assert all(windows) if pieces else windows == [[]]
+    if window_bytes is None or sum(piece.num_bytes for piece in pieces) <= window_bytes:
+        assert len(windows) == 1
+    for parts in windows:
+        assert _list_rows(parts) == sorted(_list_rows(parts))
+        assert len({part.piece for part in parts}) == len(parts)
+        assert all(0 <= part.start < part.stop <= part.piece.num_rows for part in parts)
+        row_bytes = [part.piece.num_bytes / part.piece.num_rows for part in parts]
+        size = sum(row * (part.stop - part.start) for row, part in zip(row_bytes, parts, strict=True))
+        assert window_bytes is None or size <= window_bytes + 3 * max(row_bytes, default=0), "one more row per dataset"
+
+
+@pytest.mark.parametrize("num_pieces", [190, 500, 1000, 6431])
+def test_each_window_has_all_topics_of_a_sorted_file(num_pieces: int) -> None:
+    """A window has about 64 pieces, as with the default settings."""
+    pieces = _make_pieces([[(10, 100)] * num_pieces])
+    first_windows = []
+    for seed in range(3):
+        windows = assign_windows(pieces, FILES, window_bytes=6400, shuffle=True, seed=seed)
+        first_windows.append(tuple(windows[0]))
+        for parts in windows:
+            topics = [index // num_pieces for _, index in _list_rows(parts)]
+            ratios = np.bincount(topics, minlength=10) / len(topics)
+            assert 0.07 <= ratios.min() <= ratios.max() <= 0.13
+    assert len(set(first_windows)) == 3
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_small_compressed_dataset_is_spread_over_the_epoch(
+    request: pytest.FixtureRequest, tmp_path: Path, is_remote: bool
+) -> None:
+    """The sizes of the files say nothing about the number of rows. The small dataset has fewer pieces than there are
+    windows."""
+    paths = []
+    for name, numbers in (("large.jsonl.gz", [0] * 19_000), ("small.jsonl.gz", range(1000))):
+        file = write_rows(tmp_path / name, make_texts(numbers))
+        if is_remote:
+            bucket: Any = request.getfixturevalue("bucket")
+            put(bucket, name, file.read_bytes())
+        paths.append(f"s3://data/{name}" if is_remote else str(file))
+    source = make_piece_source(tmp_path, paths, piece_bytes=8192)
+    windows = assign_windows(source.list_pieces(), source.files, window_bytes=21_000, shuffle=True, seed=0)
+    options = PackingOptions(64, packing=True, shuffle=True, seed=0)
+    epoch = []
+    for number, parts in enumerate(windows):
+        is_small = np.array([file for file, _ in _list_rows(parts)])
+        epoch.append(is_small[options.plan_window(np.full(len(is_small), 16), None, epoch=0, window=number).sequences])
+    ratios = np.concatenate(epoch).reshape(10, 2000).mean(axis=1)
+    assert len(windows) == 23
+    assert 0.04 <= ratios.min() <= ratios.max() <= 0.06
