@@ -22,6 +22,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.windows import make_model, write_texts
+
 from raylm.config.load import to_yaml
 from raylm.runs.metrics import read_metrics
 

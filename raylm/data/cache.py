@@ -112,9 +112,9 @@ def resolve_cache_root(setting: bool | str) -> str | None:
     """Returns the folder of the cache, or None if it is disabled. setting: the value of `data.cache`."""
     if setting is False:
         return None
-    if isinstance(setting, str):
-        return setting if get_scheme(setting) else str(Path(setting).expanduser().resolve())
-    return os.path.expanduser(os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER)
+    default = os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER
+    root = setting if isinstance(setting, str) else default
+    return root if get_scheme(root) else str(Path(root).expanduser().resolve())
 
 
 def compute_key(*parts: object) -> str:
