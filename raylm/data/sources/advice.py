@@ -30,6 +30,8 @@ from raylm.errors import DataError
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 
+DATASET_ADVICE = "To use all columns with content, write the dataset as"
+"""Beginning of the advice that repeats the path and the settings of a dataset."""
 _MAX_ROWS = 20_000
 _MAX_FILES = 20
 """Limits of the search for examples in a dataset."""
@@ -155,7 +157,7 @@ def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: P
     setting["path"] = _shorten_path(dataset.path)
     if format_name != "auto":
         setting["format"] = format_name
-    return f"To use all columns with content, write the dataset as `{_format_yaml({**setting, 'columns': columns})}`."
+    return f"{DATASET_ADVICE} `{_format_yaml({**setting, 'columns': columns})}`."
 
 
 def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt_use: PromptUse | None) -> bool:

@@ -12,10 +12,12 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig
 from raylm.data.cache import compute_key, encode_table
 from raylm.data.formats.content import PromptUse
+from raylm.data.sources.advice import DATASET_ADVICE
 from raylm.data.sources.pieces import DataPiece, parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
@@ -78,12 +80,13 @@ class PieceTokens:
     """The tokens of a piece.
 
     encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
-    has_images: whether the tokens depend on image files, which can change while the piece stays the same.
+    may_cache: False if they depend on something that can change while the piece stays the same: on image files, or on
+    the path of the dataset, which the advice for a rejected row repeats.
     """
 
     piece: DataPiece
     encoded: bytes
-    has_images: bool
+    may_cache: bool
 
 
 class PieceTokenizer:
@@ -104,7 +107,9 @@ class PieceTokenizer:
         count_before = self._count_rows_with_images()
         tables = [self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in range(0, rows.num_rows, BATCH_ROWS)]
         has_images = self._count_rows_with_images() > count_before
-        return PieceTokens(piece, encode_table(pa.concat_tables(tables)), has_images)
+        table = pa.concat_tables(tables)
+        has_advice = pc.any(pc.match_substring(table["problem"], DATASET_ADVICE)).as_py()
+        return PieceTokens(piece, encode_table(table), may_cache=not (has_images or has_advice))
 
     def _count_rows_with_images(self) -> int:
         return self._rows.num_rows_with_images if isinstance(self._rows, RowTokenizer) else 0
@@ -131,11 +136,11 @@ def tokenize_in_tasks(
                 tokens = tokenizer.tokenize(DataPiece(*json.loads(item["piece"])), item["content"])
         finally:
             gc.enable()
-        yield {"piece": item["piece"], "encoded": tokens.encoded, "has_images": tokens.has_images}
+        yield {"piece": item["piece"], "encoded": tokens.encoded, "may_cache": tokens.may_cache}
 
     items = [{"piece": json.dumps(astuple(piece)), "content": content} for piece, content in pieces]
     for result in stream_tasks(tokenize_piece, items, name=name, is_background=is_background):
-        yield PieceTokens(DataPiece(*json.loads(result["piece"])), result["encoded"], result["has_images"])
+        yield PieceTokens(DataPiece(*json.loads(result["piece"])), result["encoded"], result["may_cache"])
 
 
 @lru_cache(maxsize=2)

@@ -212,7 +212,7 @@ class WindowReader:
     def _store(self, tokens: PieceTokens) -> None:
         """Writes tokens to the cache. If the disk is full, the run continues without it."""
         cache = self._dataset.cache
-        if cache is None or tokens.has_images:
+        if cache is None or not tokens.may_cache:
             return
         try:
             cache.write(self._get_name(tokens.piece), tokens.encoded)
