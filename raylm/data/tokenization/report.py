@@ -229,12 +229,16 @@ def make_table(
     files: Sequence[SourceFile],
     sources: Sequence[SourceConfig],
     prompts: PromptUse | None = None,
+    *,
+    whole_blocks: Sequence[pa.Table] = (),
 ) -> tuple[TokenTable, DataReport]:
     """Returns the usable sequences of the datasets, and the counts of all their rows. Raises DataError for
     a file that could not be read.
 
     blocks: tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
     prompts: set if the rows are used as prompts.
+    whole_blocks: the tables of which `blocks` are parts. Unused content is searched in them, because a few rows do not
+    show how often a column has content.
     """
     rows = pa.concat_tables(blocks or [TOKENS_SCHEMA.empty_table()])
     stored_names = [name for name in rows.column_names if name in _STORED_HEAD or name not in HEAD_SCHEMA.names]
@@ -271,7 +275,7 @@ def make_table(
         ),
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
-        unused_content=_find_unused_content(rows, files, prompts),
+        unused_content=_find_unused_content(pa.concat_tables(whole_blocks or [rows]), files, prompts),
     )
     return table, report
 

@@ -156,9 +156,10 @@ class WindowReader:
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
             tables[tokens.piece] = decode_table(tokens.encoded)
-        blocks = [_select_part(tables[part.piece], part) for part in parts]
-        prompts = dataset.settings.prompts
-        return make_table(blocks, dataset.settings.files, dataset.sources, prompts.use if prompts else None)
+        whole_blocks = [set_file(tables[part.piece], part.piece.file) for part in parts]
+        blocks = list(map(_select_part, whole_blocks, parts))
+        use = dataset.settings.prompts.use if dataset.settings.prompts else None
+        return make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
 
     def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
         """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work."""
@@ -240,4 +241,4 @@ def _select_part(table: pa.Table, part: PiecePart) -> pa.Table:
     """Returns the sequences of some rows of a piece. A row can have several."""
     row_starts = np.flatnonzero(np.diff(np.asarray(table["index"]), prepend=-1, append=-1))
     start, stop = row_starts[[part.start, part.stop]]
-    return set_file(table.slice(start, stop - start), part.piece.file)
+    return table.slice(start, stop - start)
