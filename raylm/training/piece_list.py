@@ -1,4 +1,4 @@
-"""The list of pieces in a run directory, with which a refused resume names the rows that have changed."""
+"""The list of pieces that is kept with a run, with which a refused resume names the rows that have changed."""
 
 import json
 from contextlib import suppress
@@ -6,21 +6,26 @@ from itertools import zip_longest
 from pathlib import Path
 
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.runs.run_dir import PIECES_FILE
+from raylm.errors import DataError
+from raylm.runs.checkpoints.mirror import copy_results
+from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import join_url, open_object
 
 
-def write_piece_list(folder: Path, dataset: WindowedDataset) -> None:
-    """Writes the position and the digest of each piece of the training data."""
+def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
+    """Writes the position and the digest of each piece of the training data. Raises RunDirError."""
     content = {"piece_bytes": dataset.settings.config.piece_bytes, "pieces": _describe_pieces(dataset)}
-    write_atomically(folder / PIECES_FILE, json.dumps(content))
+    write_atomically(run.path / PIECES_FILE, json.dumps(content))
+    if run.uri:  # now, because another machine may resume the run after this one is lost
+        copy_results(run.path, run.uri, pattern=PIECES_FILE)
 
 
-def describe_changed_piece(run_dir: Path, dataset: WindowedDataset) -> str:
+def describe_changed_piece(earlier_run: str, dataset: WindowedDataset) -> str:
     """Returns a sentence that names the first piece in which data differ from those of an earlier run. Empty if there
-    is none, or no list to compare with."""
-    with suppress(OSError, ValueError, KeyError):
-        content = json.loads((run_dir / PIECES_FILE).read_text())
+    is none, or no list to compare with. earlier_run: its run directory or URI."""
+    with suppress(OSError, ValueError, KeyError, DataError), open_object(join_url(earlier_run, PIECES_FILE)) as stream:
+        content = json.loads(stream.read())
         if content["piece_bytes"] == dataset.settings.config.piece_bytes:
             return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
     return ""

@@ -92,7 +92,7 @@ def run_training(
         write_end_event(run, result, model=export_dir or adapter_dir)
         report = write_run_report(run.path)
         if run.uri:
-            copy_results(run.path, run.uri, only_files=True)
+            copy_results(run.path, run.uri, pattern="*")
         return TrainResult(
             run_dir=str(run.path),
             export_dir=export_dir,

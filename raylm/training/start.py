@@ -121,7 +121,7 @@ def start_run(
             if data:
                 if not point.checkpoint:  # without a step, the data may have changed
                     shutil.rmtree(run.windows, ignore_errors=True)
-                write_piece_list(run.path, data.prepared.dataset)
+                write_piece_list(run, data.prepared.dataset)
                 data.write_summary(run, data.prepared.report)
             yield StartedRun(job, resources, data)
 
@@ -142,7 +142,9 @@ def _check_fingerprint(
     except CheckpointError as error:
         if data is None:
             raise
-        earlier_run = point.checkpoint.parent.parent if point.checkpoint else run.path
+        earlier_run = run.uri or str(run.path)
+        if point.origin and point.checkpoint:
+            earlier_run = str(point.checkpoint.parent.parent)
         change = describe_changed_piece(earlier_run, data.prepared.dataset)
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout

@@ -17,6 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
+from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
@@ -226,6 +227,19 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     (tmp_path / "moved").mkdir()
     (tmp_path / "moved/rows.jsonl").write_text(original)
     assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
+
+
+def test_a_changed_piece_is_named_on_another_machine(
+    start: Start, bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = {"run.storage_path": "s3://data/runs"}
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
+    job = start(settings)
+    copy_results(save(job, 2), f"{job.config.checkpoint.mirror}/step-00000002")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
+    write_rows(tmp_path / "rows.jsonl", "hallo")
+    with pytest.raises(CheckpointError, match=r"The first change is in \S+rows\.jsonl:1-8"):
+        start(settings, RESUME)
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ from raylm.utils.filesystem import (
 )
 
 READ_THREADS = 8
-"""Number of pieces that are read at once, which hides the latency of object storage."""
+"""Number of files or pieces that are read at once, which hides the latency of object storage."""
 _VERSION = 1
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
@@ -56,6 +56,15 @@ class _IndexTask:
 
 
 @dataclass(frozen=True, slots=True)
+class _GroupPlan:
+    """The cached pieces of some files, or else the tasks that find them. key: see `_compute_key`."""
+
+    key: str
+    cached: list[DataPiece]
+    tasks: list[_IndexTask]
+
+
+@dataclass(frozen=True, slots=True)
 class PieceSource:
     """The files of some datasets, and where the copies of their rows are stored.
 
@@ -71,24 +80,29 @@ class PieceSource:
     def list_pieces(self) -> list[DataPiece]:
         """Returns the pieces of all files, in order. Needs Ray, unless `is_quick`. Raises DataError."""
         groups = self._group_files()
-        keys = {group: self._compute_key(group) for group in groups}
-        pieces = {group: self._read_list(group, keys[group]) for group in groups}
-        tasks = [task for group in groups if pieces[group] is None for task in self._plan_tasks(group)]
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
+        pieces = {group: plan.cached for group, plan in plans.items()}
+        tasks = [task for plan in plans.values() for task in plan.tasks]
         by_task: list[list[DataPiece]] = [[] for _ in tasks]
         for number, piece, content in self._run_tasks(tasks):
             by_task[number].append(piece)
             if content:
-                self._store_copy(piece, content, may_cache=bool(keys[tasks[number].files]))
+                self._store_copy(piece, content, may_cache=bool(plans[tasks[number].files].key))
         for group, results in groupby(zip(tasks, by_task, strict=True), lambda result: result[0].files):
             joined = list(_join_ranges(task_pieces for _, task_pieces in results))
             pieces[group] = joined
-            self._write_list(group, keys[group], joined)
-        return [piece for group in groups for piece in pieces[group] or ()]
+            self._write_list(group, plans[group].key, joined)
+        return [piece for group in groups for piece in pieces[group]]
 
     def is_quick(self) -> bool:
         """Returns whether `list_pieces` takes about a second, because the files are small or their pieces cached."""
-        groups = [group for group in self._group_files() if self._read_list(group, self._compute_key(group)) is None]
-        return sum(task.cost for group in groups for task in self._plan_tasks(group)) <= 1
+        cost = 0.0
+        for group in self._group_files():
+            cost += sum(task.cost for task in self._plan_group(group).tasks)
+            if cost > 1:
+                return False
+        return True
 
     def read_contents(self, pieces: Sequence[DataPiece]) -> list[bytes]:
         """Returns the content of each piece, for `parse_piece`. Copies the rows of a file again if a copy is missing or
@@ -122,6 +136,13 @@ class PieceSource:
         if self.config.max_rows:
             return [tuple(group) for _, group in groupby(indices, lambda index: self.files[index].source)]
         return [(index,) for index in indices]
+
+    def _plan_group(self, group: tuple[int, ...]) -> _GroupPlan:
+        key = self._compute_key(group)
+        cached = self._read_list(group, key)
+        if cached is None:
+            return _GroupPlan(key, [], self._plan_tasks(group))
+        return _GroupPlan(key, cached, [])
 
     def _plan_tasks(self, group: tuple[int, ...]) -> list[_IndexTask]:
         files = [self.files[index] for index in group]

@@ -183,11 +183,10 @@ def fetch_checkpoint(uri: str, root: Path) -> Path:
     return target
 
 
-def copy_results(folder: Path, uri: str, *, only_files: bool = False) -> None:
-    """Copies the results of a run to object storage: a folder, or the files in it without its subfolders. Raises
-    RunDirError."""
+def copy_results(folder: Path, uri: str, *, pattern: str = "**/*") -> None:
+    """Copies results of a run to object storage: the files in a folder that match a pattern. Raises RunDirError."""
     filesystem, base = _resolve(uri)
-    files = [path for path in folder.glob("*" if only_files else "**/*") if path.is_file() and path.name[0] != "."]
+    files = [path for path in folder.glob(pattern) if path.is_file() and path.name[0] != "."]
     try:
         for file in sorted(files, key=lambda path: path.name == "config.json"):  # last, so that the model is complete
             with file.open("rb") as source, filesystem.open_output_stream(f"{base}/{file.relative_to(folder)}") as copy:
