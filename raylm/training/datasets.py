@@ -133,6 +133,18 @@ def remove_held_out(
     return table.take(~is_held_out), replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
 
 
+def warn_about_repeated_prompts(config: TrainConfig, report: DataReport) -> None:
+    """Warns if a later window loses many more rows than `data.eval_ratio` asks for. report: see `remove_held_out`."""
+    ratio = config.data.eval_ratio or 0
+    if report.for_evaluation > 2 * ratio * report.used:
+        logger.warning(
+            "data.eval_ratio=%g: %.0f %% of the rows of the next window are not trained on, because they have the "
+            "prompts of evaluation rows. Lower it, or use data.eval.",
+            ratio,
+            100 * report.for_evaluation / report.used,
+        )
+
+
 def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
     """Adds the order of data with several windows. Reads and checks all windows if the steps must be counted."""
     num_windows = len(data.dataset.windows)
@@ -146,10 +158,12 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
             format_count(num_windows, "window"),
         )
         counter = StepCounter(config, data.table)
-        for window, window_report in reader.read_all(first=1):
+        for number, (window, window_report) in enumerate(reader.read_all(first=1), 1):
             window_report.write_rejected(folder / REJECTED_FILE, append=True)
             check_window(config, window_report)
             table, window_report = remove_held_out(window, window_report, data.held_out)
+            if number == 1:
+                warn_about_repeated_prompts(config, window_report)
             counter.add(table)
             report = report.add(window_report)
         order = counter.build_order()

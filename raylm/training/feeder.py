@@ -25,7 +25,13 @@ from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
-from raylm.training.datasets import EXECUTION_NAME, PreparedData, check_window, remove_held_out
+from raylm.training.datasets import (
+    EXECUTION_NAME,
+    PreparedData,
+    check_window,
+    remove_held_out,
+    warn_about_repeated_prompts,
+)
 from raylm.training.job import WorkerJob
 from raylm.training.run_length import get_packing_options
 from raylm.utils.cluster import get_results, quiet_ray, start_actor
@@ -68,6 +74,8 @@ class WindowPlanner:
         job = self._job
         table, report = remove_held_out(*self._reader.read(number), job.held_out)
         if job.first_report and number:
+            if number == 1 and number not in self._reports:
+                warn_about_repeated_prompts(job.config, report)
             self._save_report(number, report)
         check_window(job.config, report, _SKIP_ROW)
         if job.first_report:

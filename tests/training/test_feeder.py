@@ -78,6 +78,37 @@ def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_pa
     assert rejected == [3, 50, 199]
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_warning_reports_many_later_rows_with_held_out_prompts(
+    start: Start, is_repeated: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    copies = {40 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}
+    _, planner = start(copies if is_repeated else {}, "data.eval_ratio=0.05")
+    for epoch in (0, 1):
+        planner.prepare(epoch, 1)
+    assert caplog.text.count("25 % of the rows of the next window are not trained on") == is_repeated
+
+
+def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_window(
+    tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    for name, count in (("large", 120), ("small", 6)):
+        rows = [{"prompt": f"{name} {number}", "completion": "a"} for number in range(count)]
+        (tmp_path / f"{name}.jsonl").write_text("".join(f"{json.dumps(row):<49}\n" for row in rows))
+    datasets = f"data.train=[{tmp_path}/large.jsonl, {{path: {tmp_path}/small.jsonl, weight: 0.5}}]"
+    settings = [datasets, "data.window_bytes=525", "training.num_epochs=null", "training.max_steps=99"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
+    planner = WindowPlanner(FeederJob(config, RunDir(tmp_path), data.dataset, None, None))
+    by_epoch = []
+    for epoch in (0, 1):
+        windows = [planner.prepare(epoch, number) for number in range(12)]
+        origins = np.concatenate([table.views.origins[plan.sequences] for table, plan in windows])
+        by_epoch.append(origins["index"][origins["file"] == 1].tolist())
+    assert [len(indices) for indices in by_epoch] == [3, 3]
+    assert sorted(by_epoch[0] + by_epoch[1]) == list(range(6))
+
+
 def test_no_window_trains_on_the_prompt_of_a_held_out_row(start: Start) -> None:
     """The last window repeats the prompts of the first one."""
     copies = {160 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}

@@ -2,7 +2,7 @@
 
 A packed sequence contains complete sequences, and attention never crosses a boundary (models/attention/packed.py). The
 plan depends only on (lengths, seed, epoch): tokens are read when they are needed, and any position of any epoch can be
-read directly. The cost is a sort per window and a little unused space. Concatenating and splitting would fill every
+read directly. The cost is a sort per group and a little unused space. Concatenating and splitting would fill every
 packed sequence but cut conversations.
 """
 
@@ -17,8 +17,8 @@ import numpy as np
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import SourceWeights
 
-WINDOW = 4096
-"""Number of sequences that are packed together. Larger windows need less padding, smaller ones shuffle better."""
+PACKED_TOGETHER = 4096
+"""Number of sequences that are packed together. More need less padding, fewer shuffle better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +65,13 @@ def plan_epoch(
         return EpochPlan(order.astype(np.int64), np.arange(len(order) + 1, dtype=np.int64))
     sequences = [np.zeros(0, np.int64)]
     sizes = [np.zeros(1, np.int64)]
-    for start in range(0, len(order), WINDOW):
-        window = order[start : start + WINDOW]
-        packed = pack_best_fit(lengths[window], max_seq_len)
+    for start in range(0, len(order), PACKED_TOGETHER):
+        group = order[start : start + PACKED_TOGETHER]
+        packed = pack_best_fit(lengths[group], max_seq_len)
         bin_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
         bins = [packed[index] for index in bin_order]
         sizes.append(np.fromiter(map(len, bins), np.int64, len(bins)))
-        sequences.append(window[np.fromiter(chain.from_iterable(bins), np.int64, len(window))])
+        sequences.append(group[np.fromiter(chain.from_iterable(bins), np.int64, len(group))])
     return EpochPlan(np.concatenate(sequences).astype(np.int64), np.cumsum(np.concatenate(sizes)))
 
 
@@ -80,6 +80,7 @@ def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarr
 
     For the fraction of a weight, an epoch uses the next part of one permutation of the dataset, which starts again at
     its end. So two epochs of weight 0.5 use each sequence once, and any epoch can be planned without the earlier ones.
+    A window continues the rounding of those before it, so that a dataset with few rows in each also gets its weight.
     """
     repeats = np.floor(weights.by_source).astype(np.int64)[weights.sources]
     for source, weight in enumerate(weights.by_source.tolist()):
@@ -87,7 +88,8 @@ def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarr
         num_extra = weight % 1 * len(members)
         if num_extra:
             order = np.random.default_rng([seed, source, 1]).permutation(members)
-            start, end = (ceil(round(num_extra * number, 6)) for number in (epoch, epoch + 1))
+            before = 0 if weights.rows_before is None else weight % 1 * weights.rows_before[source] % 1
+            start, end = (ceil(round(before + num_extra * number, 6)) for number in (epoch, epoch + 1))
             repeats[order[np.arange(start, end) % len(members)]] += 1
     return np.repeat(np.arange(len(repeats)), repeats)
 

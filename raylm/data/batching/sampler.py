@@ -54,7 +54,7 @@ class PackingOptions:
             packing=self.packing,
             shuffle=self.shuffle,
             seed=self.seed + (window << 64),
-            epoch=epoch + window,  # else all windows would round a fractional weight up in the same epochs
+            epoch=epoch,
             weights=weights,
         )
 

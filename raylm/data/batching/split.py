@@ -19,7 +19,8 @@ from raylm.utils.files import write_atomically
 HELD_OUT = "held-out.jsonl"
 """File in the run directory with evaluation rows, for `raylm evaluate`."""
 _MAX_ROWS = 1000
-_MAX_RATIO_OF_WINDOW = 0.5
+_ENOUGH_ROWS = 10_000
+"""Number of evaluation rows above which a window gives no more than its own part."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,19 +38,21 @@ class HeldOutRows:
 
 
 def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> HeldOutRows:
-    """Selects about `ratio` of the rows of all windows from the first one: at least one row, and at most half of the
-    window, unless `ratio` itself is more.
+    """Selects about `ratio` of the rows of all windows from the first one, and at least one row.
+
+    The window gives `ratio` of its own rows, and more for the other windows: up to 10,000 rows, or half of it.
 
     A prompt of more than a tenth of the rows is a fixed instruction, so these rows are selected by all their tokens.
     """
     if not len(table.rows):
         return HeldOutRows(np.zeros(0, np.uint64))
     first_sequences = np.unique(table.rows, return_index=True)[1]
-    ratio_of_window = max(ratio, min(ratio * num_windows, _MAX_RATIO_OF_WINDOW))
-    count = max(1, round(ratio_of_window * len(first_sequences)))
+    num_rows = len(first_sequences)
+    own_count = max(1, round(ratio * num_rows))
+    count = max(own_count, min(round(ratio * num_rows * num_windows), num_rows // 2, _ENOUGH_ROWS))
     _, group, sizes = np.unique(table.prompts[first_sequences], return_inverse=True, return_counts=True)
     keys = np.where(
-        sizes[group] > max(round(ratio * len(first_sequences)), len(first_sequences) / 10, 1),
+        sizes[group] > max(own_count, num_rows / 10),
         table.digests[first_sequences],
         table.prompts[first_sequences],
     )

@@ -50,6 +50,17 @@ def assign_windows(
     return [parts for parts in windows if parts] or [[]]
 
 
+def count_rows_before(
+    windows: Sequence[Sequence[PiecePart]], files: Sequence[SourceFile], num_sources: int
+) -> np.ndarray:
+    """Returns (windows, datasets) int64: the rows of each dataset in all earlier windows."""
+    counts = np.zeros((len(windows), num_sources), np.int64)
+    for number, parts in enumerate(windows):
+        for part in parts:
+            counts[number, files[part.piece.file].source] += part.stop - part.start
+    return np.cumsum(counts, axis=0) - counts
+
+
 def _deal(pieces: Sequence[DataPiece], count: int, rng: np.random.Generator) -> list[DataPiece]:
     """Returns the pieces in an order in which each of `count` equal parts has about one of `count` neighbors."""
     targets = np.concatenate([rng.permutation(count) for _ in range(0, len(pieces), count)])

@@ -21,10 +21,12 @@ class SourceWeights:
 
     sources: (n,) index of the dataset of each sequence.
     by_source: (number of datasets,) uses per epoch.
+    rows_before: (number of datasets,) rows in earlier windows. None if there are no earlier windows.
     """
 
     sources: np.ndarray
     by_source: np.ndarray
+    rows_before: np.ndarray | None = None
 
 
 @dataclass(frozen=True)

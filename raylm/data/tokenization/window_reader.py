@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,7 +26,7 @@ from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece
 from raylm.data.sources.raw_tables import set_file
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
-from raylm.data.sources.windows import PiecePart, assign_windows
+from raylm.data.sources.windows import PiecePart, assign_windows, count_rows_before
 from raylm.data.tokenization.piece_tokenizer import (
     PieceTokenizer,
     PieceTokens,
@@ -137,6 +137,7 @@ class WindowReader:
         self._dataset = dataset
         self._name = name
         self._is_background = is_background
+        self._rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
         self._lock = threading.Lock()
         self._has_warned = False
         self.num_tokenized = 0
@@ -159,7 +160,8 @@ class WindowReader:
         whole_blocks = [set_file(tables[part.piece], part.piece.file) for part in parts]
         blocks = list(map(_select_part, whole_blocks, parts))
         use = dataset.settings.prompts.use if dataset.settings.prompts else None
-        return make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
+        table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
+        return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
     def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
         """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work."""

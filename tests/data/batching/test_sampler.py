@@ -39,9 +39,10 @@ def test_max_steps_plans_no_epoch_it_never_reaches() -> None:
 def test_a_fraction_of_a_dataset_is_used_over_all_windows(weight: float, num_epochs: int, rows_per_window: int) -> None:
     """Each epoch has the right number of rows, and all epochs together use each row equally often."""
     lengths = np.full(rows_per_window, 8)
-    weights = SourceWeights(np.zeros(rows_per_window, np.int32), np.array([weight]))
     uses = np.zeros((num_epochs, 23, rows_per_window), np.int64)
     for epoch, window in np.ndindex(num_epochs, 23):
+        rows_before = np.array([window * rows_per_window])
+        weights = SourceWeights(np.zeros(rows_per_window, np.int32), np.array([weight]), rows_before)
         plan = OPTIONS.plan_window(lengths, weights, epoch=epoch, window=window)
         uses[epoch, window] = np.bincount(plan.sequences, minlength=rows_per_window)
     assert uses.sum(axis=(1, 2)) == pytest.approx(23 * rows_per_window * weight, abs=1)

@@ -94,6 +94,12 @@ def test_the_first_window_has_the_rows_for_all_windows(ratio: float, num_windows
     assert _select(_table(ROWS, DIGESTS), ratio, seed=0, num_windows=num_windows).sum() == count
 
 
+@pytest.mark.parametrize(("ratio", "count"), [(0.01, 10_000), (0.3, 12_000)])
+def test_a_large_window_gives_at_most_10000_rows_for_the_other_windows(ratio: float, count: int) -> None:
+    rows = np.arange(40_000)
+    assert _select(_table(rows, rows.astype(np.uint64)), ratio, seed=0, num_windows=40).sum() == count
+
+
 def test_later_windows_lose_exactly_the_rows_with_an_evaluation_prompt() -> None:
     """The later window has other completions for 200 prompts of the first, and 300 new prompts."""
     first = _table(ROWS[:500], DIGESTS[:500] + 1, DIGESTS[:500])
