@@ -12,6 +12,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, flatten
+from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import (
     FORMER_NAMES,
     OTHER_FORMAT_PROBLEM,
@@ -38,6 +39,7 @@ def load_config(
 
     overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
     changes only the keys that are named; all other values, including mappings, are replaced.
+    The DeepSpeed JSON of a training is read too, and provides the settings that the user has not set.
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
     tree: dict[str, Any] = {}
@@ -50,8 +52,13 @@ def load_config(
         _merge(tree, source, config_class)
     if "training" in config_class.model_fields:
         refuse_other_tool(tree, where)
+    has_deepspeed = "deepspeed" in config_class.model_fields
+    if has_deepspeed:
+        forget_replaced_json(tree, parse_overrides(config_class, overrides))
     for changes in _list_changes(config_class, overrides):
         _merge(tree, changes, config_class)
+    if has_deepspeed:
+        _merge(tree, derive_deepspeed_settings(tree), config_class)
     try:
         return config_class.model_validate(tree)
     except ValidationError as error:

@@ -220,7 +220,7 @@ all:
   fp16: "`training.precision=fp16`"
   gradient_checkpointing: "`training.gradient_checkpointing`"
   torch_compile: "`training.compile`"
-  deepspeed: "`deepspeed.config=FILE` or `deepspeed.stage=3`, with `training.strategy=deepspeed`"
+  deepspeed: "`deepspeed.config=FILE` with the same file, or `training.strategy=deepspeed`"
   fsdp, fsdp_config: "`training.strategy=fsdp`, and the section `fsdp`"
   eval_strategy, evaluation_strategy: "epoch: `training.evals_per_epoch=1`; steps: `training.eval_interval_steps`"
   eval_steps: "`training.eval_interval_steps`"

@@ -178,9 +178,11 @@ class ScheduleConfig(BaseConfig):
     """Shape after the warm-up. `wsd` is constant and decays linearly at the end. `inverse_sqrt` decays with
     sqrt(warm-up steps / step), so it needs a warm-up."""
     warmup_steps: int = Field(0, ge=0)
-    """Steps in which the learning rate rises linearly from 0."""
+    """Steps in which the learning rate rises from 0."""
     warmup_ratio: float = Field(0.0, ge=0, lt=1)
     """Warm-up as a fraction of the steps of the run, such as 0.1, in place of `warmup_steps`."""
+    warmup_type: Literal["linear", "log"] = "linear"
+    """Shape of the warm-up. `log` rises with log(step) / log(warm-up steps), the default of DeepSpeed's schedulers."""
     min_ratio: float = Field(0.0, ge=0, le=1)
     """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
     power: float = Field(1.0, gt=0)
@@ -264,8 +266,9 @@ class DeepspeedConfig(BaseConfig):
     offload_param: bool = False
     """Keep the sharded weights in host memory (stage 3)."""
     config: Location | dict[str, Any] | None = None
-    """Your own DeepSpeed configuration: path of a JSON file, or its content. `auto` values are filled in; a value that
-    contradicts raylm's settings is an error."""
+    """Your own DeepSpeed configuration: path of a JSON file, or its content. It selects
+    `training.strategy=deepspeed`. Its stage, offloading, precision, batch sizes, optimizer and scheduler apply unless
+    you set other ones (docs/training.md)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:

@@ -26,9 +26,11 @@ def count_warmup_steps(config: ScheduleConfig, num_steps: int) -> int:
 def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: int) -> float:
     """Returns the factor of the peak learning rate at `step`, counted from 0, of a run with `num_steps` steps.
 
-    The last step of the warm-up has the peak, so the learning rate of the first step is not 0.
+    The last step of the warm-up has the peak, so the learning rate of the first step is not 0 in a linear warm-up.
     """
     warmup = count_warmup_steps(config, num_steps)
+    if step + 1 < warmup and config.warmup_type == "log":
+        return math.log(step + 1) / math.log(warmup)
     if step < warmup:
         return (step + 1) / warmup
     if config.name == "inverse_sqrt":  # arXiv:1706.03762, equation 3

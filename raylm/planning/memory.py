@@ -85,11 +85,13 @@ class _Buffers:
     gathered: weights that are gathered at the same time.
     buckets: buckets for reducing gradients.
     last_reduction: FSDP's weights and gradients outside of the decoder blocks, and a copy of these gradients.
+    update: ZeRO-3's copy of a part of the gradients, for their norm or for the update.
     """
 
     gathered: int = 0
     buckets: int = 0
     last_reduction: int = 0
+    update: int = 0
 
 
 def format_strategy(config: TrainConfig) -> str:
@@ -209,6 +211,12 @@ def _estimate_memory(
         optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
     has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed_or_default.offload_optimizer)
     optimizer += gradients * (has_master_copy + (config.training.ema_decay is not None))
+    zero_gradients = 0
+    if stage == 3 and has_master_copy:  # the copy has gradients of its own
+        gradients *= 2
+    elif stage == 3:  # from the end of a backward pass until the update, each frozen weight has a gradient of zeros
+        zero_gradients = gradients - _count_elements(shapes) * FP32
+        gradients += zero_gradients
 
     offloads_weights, offloads_state = _get_offloading(config)
     device_weights = 0 if offloads_weights else weights
@@ -227,13 +235,13 @@ def _estimate_memory(
     if keeps_copies and config.training.gradient_checkpointing:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
-        pass_peak += device_gradients
+        pass_peak += device_gradients - (0 if accumulated else zero_gradients)
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
         pass_peak += buffers.buckets
     loading = _estimate_loading_bytes(
         config, module, blocks, full_bytes=full_bytes, rank_bytes=weights, shards=shards, on_gpu=on_gpu
     )
-    update_buffers = buffers.buckets + max(exchanged, buffers.last_reduction)
+    update_buffers = buffers.buckets + buffers.update + max(exchanged, buffers.last_reduction)
     update_peak = device_weights + device_gradients + device_state + update_buffers
     return Memory(
         name=format_strategy(config),
@@ -325,7 +333,23 @@ def _estimate_buffers(
     # ZeRO-3 releases gathered weights only beyond a number of parameters.
     limits = (zero_settings.get(f"stage3_max_{name}", 10**9) for name in ("live_parameters", "reuse_distance"))
     live = min(_count_bytes(outside) + sum(sizes), int(min(limits)) * FP32)
-    return _Buffers(gathered=max(in_use, live), buckets=bucket)
+    update = _estimate_zero_update_bytes(config, module, int(zero_settings["sub_group_size"]))
+    return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
+
+
+def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_group_size: int) -> int:
+    """Returns the largest copy of gradients that ZeRO-3 makes on the device: one shard in fp64 for the norm, or one
+    sub-group for the update. A sub-group ends with the first shard with which it has `sub_group_size` elements."""
+    if config.deepspeed_or_default.offload_optimizer:
+        return 0
+    trainable = [parameter for _, parameter in module.named_trainable_parameters()]
+    sizes = [size for (size,) in _compute_shard_shapes(trainable, config.cluster.max_workers, by_rows=False)]
+    sub_groups = [0]
+    for size in sizes:
+        if sub_groups[-1] >= sub_group_size:
+            sub_groups.append(0)
+        sub_groups[-1] += size
+    return max(2 * max(sizes), *sub_groups) * FP32
 
 
 def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:

@@ -6,7 +6,6 @@ package, so most errors are raised within a second. `check_device` runs after Ra
 
 from dataclasses import replace
 
-from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, DataError, suggest_name
 from raylm.runs.run_dir import check_run_dir
@@ -45,8 +44,6 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     model_config = check_models(config)
     if config.training.compile:
         check_compiler()
-    if config.training.strategy == "deepspeed":
-        build_deepspeed_config(config, hidden_size=model_config.get_text_config().hidden_size)
     has_tools = False
     if config.rollout:
         from raylm.rollouts.rewards import check_rewards

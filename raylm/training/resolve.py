@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from raylm.config.data import SourceConfig
-from raylm.config.deepspeed import read_deepspeed_json
+from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
@@ -101,8 +101,8 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
-    file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
+    """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
+    `lora.adapter`. For callers that do not use the run directory."""
     data = config.data
     row_kind = config.objective.spec.row_kind
     resume = config.training.resume
@@ -127,8 +127,6 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
             "teacher": teacher and _make_absolute(find_exported_model(teacher)),
         },
     }
-    if config.deepspeed is not None and isinstance(config.deepspeed.config, str):
-        changes["deepspeed"] = {"config": read_deepspeed_json(config.deepspeed.config)}
     if (rollout := config.rollout) is not None:
         rewards = tuple(reward.model_copy(update={"path": _make_absolute(reward.path)}) for reward in rollout.rewards)
         changes["rollout"] = {
@@ -209,7 +207,9 @@ def _make_location_absolute(location: str | None) -> str | None:
 
 
 def _check_settings(config: TrainConfig) -> None:
-    """Checks the trackers, the metric of checkpoints, and the callbacks and the loss of the user."""
+    """Checks the DeepSpeed JSON, the trackers, the metric of checkpoints, and the callbacks and the loss of the
+    user."""
+    check_deepspeed_json(config)
     check_trackers(config.metrics)
     metric = config.checkpoint.metric
     known = list_run_metrics(config)

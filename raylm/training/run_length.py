@@ -13,6 +13,7 @@ from raylm.data.batching.packing import EpochPlan
 from raylm.data.batching.sampler import BatchOrder, PackingOptions, plan_run
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
+from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count
 
@@ -180,7 +181,7 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
             "peak. Set schedule.warmup_steps=0 and schedule.warmup_ratio=0.1.",
             warmup,
             steps,
-            100 * num_steps / warmup,
+            100 * compute_learning_rate_factor(config.schedule, num_steps - 1, num_steps),
         )
 
 

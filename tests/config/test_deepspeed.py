@@ -1,4 +1,4 @@
-"""The user's own DeepSpeed JSON: values that raylm fills in, passes on or rejects."""
+"""The user's own DeepSpeed JSON: the settings that it provides, and the keys that are passed on or refused."""
 
 import json
 from pathlib import Path
@@ -6,44 +6,59 @@ from typing import Any
 
 import pytest
 
-from raylm.config.deepspeed import build_deepspeed_config
-from raylm.config.load import load_config
+from raylm.config.base import flatten
+from raylm.config.deepspeed import build_deepspeed_config, check_deepspeed_json
+from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
-BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}, "training.strategy": "deepspeed"}
+BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}, "cluster.num_workers": 2}
+CPU = {"device": "cpu"}
 FROM_ANOTHER_TRAINER = {
+    "_comment": "for two GPUs",
     "train_batch_size": "auto",
     "train_micro_batch_size_per_gpu": 2,
     "gradient_accumulation_steps": "auto",
-    "gradient_clipping": 1.0,
+    "gradient_clipping": "auto",
     "bf16": {"enabled": "auto"},
-    "fp16": {"enabled": False, "loss_scale": 0},
+    "fp16": {"enabled": "auto", "loss_scale": 0, "hysteresis": 2},
     "optimizer": {"type": "AdamW", "params": {"lr": "auto", "betas": "auto", "weight_decay": 0.0}},
+    "scheduler": {"type": "WarmupLR", "params": {"warmup_min_lr": "auto", "warmup_num_steps": "auto"}},
+    "curriculum_learning": {"enabled": False, "curriculum_type": "seqlen"},
     "zero_optimization": {
         "stage": 3,
-        "offload_optimizer": {"device": "none", "pin_memory": True},
+        "offload_optimizer": {"device": "cpu", "pin_memory": False, "ratio": 1.0, "buffer_count": 4},
+        "offload_param": {"device": "none", "pin_memory": True},
         "overlap_comm": True,
         "reduce_bucket_size": "auto",
         "stage3_prefetch_bucket_size": 1000,
-        "stage3_gather_16bit_weights_on_model_save": True,
+        "max_live_parameters": 0,
+        "gather_16bit_weights_on_model_save": True,
+        "zero_quantized_weights": False,
+        "zero_hpz_partition_size": 1,
     },
     "wall_clock_breakdown": True,
 }
 
 
-def _built(own: Any, *overrides: str) -> dict[str, Any]:
-    settings = ["training.micro_batch_size=2", "cluster.num_workers=2", *overrides]
-    config = load_config(TrainConfig, {**BASE, "deepspeed.config": own}, settings)
-    return build_deepspeed_config(config, hidden_size=4096)
+def load(content: Any, *overrides: str) -> TrainConfig:
+    config = load_config(TrainConfig, {**BASE, "deepspeed.config": content}, overrides)
+    check_deepspeed_json(config)
+    return config
 
 
-def test_values_that_are_auto_come_from_raylm_and_others_are_passed_on(tmp_path: Path) -> None:
+def select(config: TrainConfig, keys: Any) -> dict[str, Any]:
+    settings = flatten(config.model_dump(mode="json"))
+    return {key: settings.get(key) for key in keys}
+
+
+def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "zero.json"
     path.write_text(json.dumps(FROM_ANOTHER_TRAINER))
-    built = _built(str(path))
-    assert built == _built(FROM_ANOTHER_TRAINER)
-    assert built == {
+    config = load(str(path))
+    assert config == load(FROM_ANOTHER_TRAINER)
+    assert (config.strategy, config.training.precision, caplog.text) == ("deepspeed", "auto", "")
+    assert build_deepspeed_config(config, hidden_size=4096) == {
         "steps_per_print": None,
         "wall_clock_breakdown": True,
         "train_batch_size": 8,
@@ -51,9 +66,12 @@ def test_values_that_are_auto_come_from_raylm_and_others_are_passed_on(tmp_path:
         "gradient_accumulation_steps": 2,
         "zero_optimization": {
             "stage": 3,
+            "offload_optimizer": {"device": "cpu", "pin_memory": False},
             "reduce_bucket_size": 4096**2,
             "stage3_prefetch_bucket_size": 1000,
             "stage3_param_persistence_threshold": 40960,
+            "stage3_max_live_parameters": 0,
+            "sub_group_size": 100_000_000,
             "overlap_comm": True,
         },
         "zero_allow_untested_optimizer": True,
@@ -61,56 +79,159 @@ def test_values_that_are_auto_come_from_raylm_and_others_are_passed_on(tmp_path:
     }
 
 
-def test_offloading_keeps_what_the_json_says_of_it() -> None:
-    own = {"zero_optimization": {"offload_optimizer": {"device": "cpu", "pin_memory": False}}}
-    zero = _built(own, "deepspeed.offload_optimizer=true", "deepspeed.offload_param=true")["zero_optimization"]
-    assert zero["offload_optimizer"] == {"device": "cpu", "pin_memory": False}
-    assert zero["offload_param"] == {"device": "cpu"}
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        (
+            {"zero_optimization": {"stage": 2, "cpu_offload": True}},
+            {"deepspeed.stage": 2, "deepspeed.offload_optimizer": True},
+        ),
+        (
+            {"zero_optimization": {"offload_param": CPU}},
+            {"deepspeed.offload_param": True, "deepspeed.offload_optimizer": False},
+        ),
+        ({"bf16": {"enabled": True}}, {"training.precision": "bf16"}),
+        ({"bfloat16": {"enabled": False}}, {"training.precision": "fp32"}),
+        ({"torch_autocast": {"enabled": True, "dtype": "bfloat16"}}, {"training.precision": "bf16"}),
+        ({"fp16": {"enabled": True}, "zero_optimization": {"stage": 0}}, {"training.precision": "fp16"}),
+        ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
+        ({"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5}, {"training.global_batch_size": 30}),
+        ({"gradient_clipping": 0}, {"optimizer.max_grad_norm": 1e30}),
+        (
+            {"optimizer": {"type": "Adam", "params": {"lr": 0.1, "betas": [0.8, 0.9], "weight_decay": 0.2}}},
+            {
+                "optimizer.name": "adamw",
+                "optimizer.learning_rate": 0.1,
+                "optimizer.options.betas": [0.8, 0.9],
+                "optimizer.weight_decay": 0.2,
+            },
+        ),
+        ({"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}}, {"optimizer.name": "adam"}),
+        ({"optimizer": {"type": "SGD"}}, {"optimizer.options.momentum": 0}),
+        ({"optimizer": {"type": "SGD", "params": {"momentum": 0.5}}}, {"optimizer.options.momentum": 0.5}),
+        (
+            {"optimizer": {"params": {"lr": 0.1}}, "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.3}}},
+            {"optimizer.learning_rate": 0.3, "schedule.name": "constant", "schedule.warmup_type": "log"},
+        ),
+        (
+            {"scheduler": {"type": "WarmupCosineLR", "params": {"warmup_type": "linear", "cos_min_ratio": 0.1}}},
+            {"schedule.name": "cosine", "schedule.warmup_type": "linear", "schedule.min_ratio": 0.1},
+        ),
+    ],
+)
+def test_values_of_the_file_become_settings(
+    content: Any, expected: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    assert select(load(content), expected) == expected
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("own", "message"),
+    ("content", "override", "expected", "warning"),
     [
-        ({"train_batch_size": 64}, "train_batch_size=64 contradicts training.global_batch_size=8"),
-        ({"gradient_accumulation_steps": 3}, "gradient_accumulation_steps=3 contradicts"),
-        ({"gradient_clipping": 0.5}, "gradient_clipping=0.5 contradicts optimizer.max_grad_norm=1.0"),
-        ({"zero_optimization": {"stage": 2}}, "zero_optimization.stage=2 contradicts deepspeed.stage=3"),
-        ({"optimizer": {"type": "Lamb"}}, "optimizer.type=Lamb contradicts optimizer.name=adamw"),
-        ({"optimizer": {"params": {"lr": 1.0}}}, "optimizer.params.lr=1.0 contradicts optimizer.learning_rate=2e-05"),
-        ({"scheduler": {"type": "WarmupLR"}}, "scheduler.type is not supported. Use raylm's schedule."),
-        ({"bf16": {"enabled": True}}, "bf16.enabled is not supported. Use raylm's training.precision."),
         (
-            {"zero_optimization": {"offload_param": {"device": "nvme", "nvme_path": "/disk"}}},
-            "offload_param.device=nvme contradicts deepspeed.offload_param=none",
+            {"zero_optimization": {"stage": 2}},
+            "deepspeed.stage=3",
+            {"deepspeed.stage": 3},
+            "zero_optimization.stage means deepspeed.stage=2, but the run uses 3",
         ),
         (
-            {"zero_optimization": {"offload_optimizer": {"device": "cpu"}}},
-            "offload_optimizer.device=cpu contradicts deepspeed.offload_optimizer=none",
+            {"zero_optimization": {"stage": 3, "offload_param": CPU, "offload_optimizer": CPU}},
+            "deepspeed.stage=2",
+            {"deepspeed.offload_param": False, "deepspeed.offload_optimizer": True},
+            "deepspeed.offload_param=true, but the run uses false",
+        ),
+        ({"fp16": {"enabled": True}}, "training.precision=bf16", {"training.precision": "bf16"}, 'precision="fp16"'),
+        ({"bf16": {"enabled": True}}, "training.precision=auto", {"training.precision": "bf16"}, ""),
+        ({"gradient_clipping": 0.5}, "optimizer.max_grad_norm=0.5", {"optimizer.max_grad_norm": 0.5}, ""),
+        ({"gradient_accumulation_steps": 3}, "training.micro_batch_size=2", {"training.global_batch_size": 12}, ""),
+        (
+            {"optimizer": {"type": "AdamW", "params": {"eps": 0.1}}},
+            "optimizer.name=lion",
+            {"optimizer.name": "lion", "optimizer.options.eps": None},
+            'optimizer.type means optimizer.name="adamw", but the run uses "lion"',
         ),
         (
-            {"zero_optimization": {"zero_quantized_weights": True}},
-            "zero_quantized_weights is not supported. Remove it.",
+            {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 5}}},
+            "schedule.warmup_ratio=0.1",
+            {"schedule.warmup_steps": 0},
+            "schedule.warmup_steps=5, but the run uses 0",
         ),
-        ({"curriculum_learning": {"enabled": True}}, "curriculum_learning is not supported. Remove it."),
-        ({"zero_optimization": 3}, "zero_optimization is not supported"),
-        ("no-such.json", "no-such.json cannot be read as JSON"),
+        (
+            {"scheduler": {"type": "WarmupDecayLR", "params": {"total_num_steps": 9}}},
+            "training.num_epochs=1",
+            {"training.max_steps": 9},
+            "training.num_epochs=1 can put before",
+        ),
     ],
 )
-def test_what_contradicts_or_is_not_supported_is_named(own: Any, message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        _built(own)
-    assert message in str(caught.value)
+def test_settings_of_the_user_replace_values_of_the_file_with_a_warning(
+    content: Any, override: str, expected: dict[str, Any], warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert select(load(content, override), expected) == expected
+    assert warning in caplog.text
+    assert bool(warning) == bool(caplog.text)
+
+
+@pytest.mark.parametrize("overrides", [(), ("deepspeed.stage=2", "schedule.name=cosine", "optimizer.name=lion")])
+def test_a_stored_run_loads_to_the_same_settings(overrides: tuple[str, ...], tmp_path: Path) -> None:
+    config = load(FROM_ANOTHER_TRAINER, *overrides)
+    stored = tmp_path / "config.yaml"
+    stored.write_text(dump_yaml(config))
+    assert load_config(TrainConfig, stored) == config
+    assert load_config(TrainConfig, config) == config
 
 
 @pytest.mark.parametrize(
-    ("override", "message"),
+    ("first", "stage"),
     [
-        ("training.strategy=ddp", "section deepspeed excludes training.strategy=ddp"),
-        ("deepspeed.stage=2", "offload_param=true excludes stage=2"),
-        ("deepspeed.stage=4", "deepspeed.stage=4 is not valid"),
+        ({}, 2),
+        ({"deepspeed.config": {"zero_optimization": {"stage": 3}}}, 2),
+        ({"deepspeed": {"stage": 1, "config": {"zero_optimization": {"stage": 3}}}}, 1),
+    ],
+    ids=["no file", "another file", "a stage of the user"],
+)
+def test_a_new_file_applies_to_a_stored_run(first: dict[str, Any], stage: int, tmp_path: Path) -> None:
+    stored = tmp_path / "config.yaml"
+    stored.write_text(dump_yaml(load_config(TrainConfig, BASE, first)))
+    content = {"zero_optimization": {"stage": 2, "offload_optimizer": CPU}, "bf16": {"enabled": True}}
+    config = load_config(TrainConfig, stored, {"deepspeed.config": content})
+    zero = config.deepspeed_or_default
+    assert (config.strategy, config.training.precision) == ("deepspeed", "bf16")
+    assert (zero.stage, zero.offload_optimizer) == (stage, True)
+
+
+def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
+    lacking = {
+        "zero_optimization": {
+            "offload_param": {"device": "nvme"},
+            "offload_optimizer": {"ratio": 0.5},
+            "zero_quantized_weights": True,
+            "zero_hpz_partition_size": 8,
+        },
+        "fp16": {"enabled": True},
+        "optimizer": {"type": "OneBitAdam", "params": {"bias_correction": False}},
+        "scheduler": {"type": "OneCycle", "params": {"warmup_min_lr": 0.1}},
+        "curriculum_learning": {"enabled": True},
+        "tensor_parallel": {"autotp_size": 2},
+    }
+    with pytest.raises(ConfigError) as caught:
+        load({**lacking, "steps_per_print": 5})
+    listed = ", ".join(f"{key}={json.dumps(value)}" for key, value in flatten(lacking).items())
+    assert caught.value.problem == f"raylm does not support {listed}."
+
+
+@pytest.mark.parametrize(
+    ("content", "override", "message"),
+    [
+        ("no-such.json", "run.seed=1", "no-such.json cannot be read as JSON"),
+        ({"zero_optimization": 3}, "run.seed=1", "does not support zero_optimization=3"),
+        ({}, "training.strategy=ddp", "section deepspeed excludes training.strategy=ddp"),
+        ({"zero_optimization": {"stage": 2}}, "deepspeed.offload_param=true", "offload_param=true excludes stage=2"),
+        ({}, "deepspeed.stage=4", "deepspeed.stage=4 is not valid"),
+        ({}, "cluster.num_workers=0", "cluster.num_workers"),
     ],
 )
-def test_settings_that_exclude_each_other(override: str, message: str) -> None:
-    with pytest.raises(ConfigError) as caught:
-        load_config(TrainConfig, {**BASE, "deepspeed.offload_param": True}, [override])
-    assert message in str(caught.value)
+def test_wrong_files_and_settings_are_named(content: Any, override: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        load(content, override)

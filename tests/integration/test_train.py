@@ -156,7 +156,7 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
     own.write_text(json.dumps({"train_batch_size": "auto", "zero_optimization": {"stage": 3, "overlap_comm": False}}))
     evaluation = {"data.eval": str(write_dataset(PAIRS[:7], "eval.json")), "training.eval_interval_steps": 3}
     one = in_driver.train({**settings, **evaluation})
-    zero = {"training.strategy": "deepspeed", "deepspeed.config": str(own), "cluster.num_workers": 2}
+    zero = {"deepspeed.config": str(own), "cluster.num_workers": 2}
     two = in_driver.train({**settings, **evaluation}, {"run.dir": str(tmp_path / "two"), **zero})
     np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
     assert two.metrics["eval/loss"] == pytest.approx(one.metrics["eval/loss"], rel=1e-5)
@@ -169,8 +169,9 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
 
     model = AutoModelForCausalLM.from_pretrained(two.export_dir)
     assert model.lm_head.weight is model.model.embed_tokens.weight
-    with pytest.raises(RaylmError, match=r"zero_optimization.stage=3 contradicts deepspeed.stage=2"):
-        in_driver.train({**settings, **zero}, {"run.dir": str(tmp_path / "three"), "deepspeed.stage": 2})
+    own.write_text(json.dumps({"zero_optimization": {"zero_quantized_weights": True}}))
+    with pytest.raises(RaylmError, match=r"does not support zero_optimization.zero_quantized_weights=true"):
+        in_driver.train({**settings, **zero}, {"run.dir": str(tmp_path / "three")})
     assert not (tmp_path / "three").exists()
 
 

@@ -9,6 +9,8 @@ from raylm.optim.schedules import compute_learning_rate_factor
     ("section", "expected"),
     [
         ({"name": "constant"}, [0.5, 1.0, 1.0, 1.0, 1.0, 1.0]),
+        ({"name": "constant", "warmup_type": "log", "warmup_steps": 4}, [0.0, 0.5, 0.792481, 1.0, 1.0, 1.0]),
+        ({"name": "constant", "warmup_type": "log", "warmup_steps": 1}, [1.0] * 6),
         ({"name": "linear"}, [0.5, 1.0, 1.0, 0.775, 0.55, 0.325]),
         ({"name": "cosine"}, [0.5, 1.0, 1.0, 0.868198, 0.55, 0.231802]),
         ({"name": "polynomial", "power": 2.0}, [0.5, 1.0, 1.0, 0.60625, 0.325, 0.15625]),

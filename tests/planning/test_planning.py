@@ -177,6 +177,19 @@ def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
     assert full.chosen.optimizer - lisa.chosen.optimizer == pytest.approx(2 * block * 8, rel=0.02)
 
 
+def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any) -> None:
+    """With eight tokens and few gathered weights, the update is the peak."""
+    small = "max_live_parameters: 0, reduce_bucket_size: 1000"
+    settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", "data.truncation=keep_end"]
+    plan = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
+    single = next(row for row in plan.memory if row.name == "single")
+    zero = plan.chosen
+    assert zero.gradients == zero.weights + (zero.weights - single.gradients)
+    assert zero.peak == zero.weights + zero.gradients + zero.optimizer + 4 * 1000 + zero.weights
+    in_parts = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}, sub_group_size: 0}}}}").chosen
+    assert in_parts.peak < zero.peak
+
+
 @pytest.mark.slow
 def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_path: Path) -> None:
     options = ["training.global_batch_size=4", "training.num_epochs=2", "schedule.warmup_steps=3"]

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.base import flatten_settings
+from raylm.config.deepspeed import list_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
@@ -114,7 +115,10 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
     agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
-    settings: dict[str, Any] = hide_folders(hide_secrets(flatten_settings(config, changed=True)))
+    overridden = {stated.setting for stated in list_overridden_settings(config)}  # also needed if they are defaults
+    changed = flatten_settings(config, changed=True)
+    changed |= {key: value for key, value in flatten_settings(config).items() if key in overridden}
+    settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     if attempt.is_session:
         settings = {key: value for key, value in settings.items() if key != "data.train"}

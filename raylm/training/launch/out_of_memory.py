@@ -57,7 +57,7 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     has_model = phase != "loading the model"
     on_fsdp = has_model and config.strategy == "fsdp"
     uses_zero = training.strategy == "deepspeed"
-    on_zero = has_model and uses_zero and zero.config is None  # a JSON file has its own settings
+    on_zero = has_model and uses_zero
     could_be_lora = training.method == "full" and not training.freeze
     could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile
     candidates = {
