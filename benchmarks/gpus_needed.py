@@ -48,9 +48,9 @@ def gpus_needed(folder: Path, method: str) -> str:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.structure import get_decoder_blocks
-    from raylm.planning.estimate import _build_meta_module
-    from raylm.planning.memory import _estimate_memory
-    from raylm.planning.trace import TracedMemory, trace_micro_batch
+    from raylm.training.planning.estimate import _build_meta_module
+    from raylm.training.planning.memory import _estimate_memory
+    from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:
         training = {"method": method, "precision": "bf16", "gradient_checkpointing": True, "global_batch_size": 64}

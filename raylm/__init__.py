@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from raylm.evaluation.run import EvaluationResult
     from raylm.inference.generate import GenerateResult
     from raylm.inference.score import ScoreResult
-    from raylm.planning.estimate import Plan
     from raylm.runs.reports.explain import ExplainedRow
     from raylm.serving.deploy import Deployment
     from raylm.serving.server import Endpoint
     from raylm.serving.verify import Verification
     from raylm.training.callbacks import Callback
     from raylm.training.export import ExportResult
+    from raylm.training.planning.estimate import Plan
     from raylm.training.replay import Replay
     from raylm.training.run import TrainResult
     from raylm.training.session import Session
@@ -219,7 +219,7 @@ def plan(
     data = loaded.config.data
     with copy_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as copied:
         resolved = check_planned_run(copied)
-        from raylm.planning.estimate import plan_training
+        from raylm.training.planning.estimate import plan_training
 
         return plan_training(
             resolved.config,

@@ -21,7 +21,7 @@ LAYERS = [
     ("inference", "rollouts", "serving"),
     ("evaluation",),
     ("training",),
-    ("planning", "tuning", "weights"),
+    ("tuning", "weights"),
     ("__init__",),
     ("cli",),
 ]

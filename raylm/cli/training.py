@@ -133,7 +133,7 @@ def _plan(options: Namespace) -> int:
     if options.json:
         print(json.dumps({**dataclasses.asdict(plan), "fits": plan.fits}))
     else:
-        from raylm.planning.report import format_plan
+        from raylm.training.planning.report import format_plan
 
         print("\n".join(format_plan(plan)))
     return 0 if plan.fits else 3

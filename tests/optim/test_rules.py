@@ -9,8 +9,8 @@ import torch
 from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
 from raylm.optim.registry import OPTIMIZERS
-from raylm.planning.optimizer_state import estimate_state_bytes
 from raylm.runs.checkpoints.state import collect_state, restore_state
+from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.strategies.base import select_trained
 from tests.optim import rules, rules_small_state
 

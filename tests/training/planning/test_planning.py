@@ -23,10 +23,10 @@ from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.planning.estimate import Plan
-from raylm.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
-from raylm.planning.optimizer_state import estimate_state_bytes
-from raylm.planning.report import _format_parts, _format_totals, format_plan
+from raylm.training.planning.estimate import Plan
+from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
+from raylm.training.planning.optimizer_state import estimate_state_bytes
+from raylm.training.planning.report import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver

@@ -13,9 +13,9 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
-from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
+from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 

@@ -24,8 +24,8 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
-from raylm.planning.trace import TracedMemory, trace_micro_batch
+from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
+from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)

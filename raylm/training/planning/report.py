@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from datetime import timedelta
 
-from raylm.planning.estimate import Plan
-from raylm.planning.memory import Memory
+from raylm.training.planning.estimate import Plan
+from raylm.training.planning.memory import Memory
 from raylm.utils.formatting import format_count
 
 GIB = 2**30
