@@ -68,7 +68,7 @@ bench: setup
 	$(BIN)/python benchmarks/measure.py $(ARGS)
 
 bench-gpu: setup
-	$(BIN)/python benchmarks/gpu/first.py $(ARGS)
+	$(BIN)/python benchmarks/gpu/targets.py $(ARGS); status=$$?; $(BIN)/python benchmarks/gpu/first.py $(ARGS) && exit $$status
 
 # Updates the lock files from pyproject.toml. Needs uv. UV_FIND_LINKS can name a folder with the CPU build of PyTorch.
 # The second command prefers the versions of the first, and keeps torchvision, which works next to PyTorch for CUDA.

@@ -1,4 +1,4 @@
-"""Compares the memory that `raylm plan` estimates with measurements: two sizes of Llama, strategies and methods.
+"""Compares the memory that `raylm plan` estimates with measurements: three sizes of Llama, strategies and methods.
 
     python benchmarks/plan_memory.py [--only 5m-full-single,45m-full-fsdp] [--steps 3] [--tokens 512]
 
@@ -7,6 +7,8 @@ Each case takes real steps in processes of its own, one a rank, and is measured 
   allocated  the most bytes that torch's CPU allocator had given out at any time, by its own account (a run of its own)
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
              freed memory is kept, as in a worker, so this is the peak, with what the C allocator loses to fragments
+The cases in bf16 use a model of 16 blocks and an eighth of the tokens, and LISA selects other blocks in each step.
+`held` and `allocated` omit the exact values of parked blocks, which a run on GPUs keeps in host memory.
 The last line of stdout is one JSON object.
 """
 
@@ -18,7 +20,10 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raylm.config.train import TrainConfig
 
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
@@ -30,6 +35,15 @@ SIZES: dict[str, dict[str, int]] = {
         "num_hidden_layers": 4,
         "num_attention_heads": 4,
         "num_key_value_heads": 4,
+        "max_position_embeddings": 2048,
+    },
+    "3m": {
+        "vocab_size": 1024,
+        "hidden_size": 128,
+        "intermediate_size": 344,
+        "num_hidden_layers": 16,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 2,
         "max_position_embeddings": 2048,
     },
     "45m": {
@@ -50,13 +64,22 @@ STRATEGIES = {
     "zero1": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.stage=1"],
     "zero2": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.stage=2"],
     "zero3": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.stage=3"],
+    "zero3-offloaded": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.offload_optimizer=true"],
 }
+SCALED_ZERO = {"max_live_parameters": 400_000, "reduce_bucket_size": 128**2, "sub_group_size": 40_000}
+"""ZeRO-3's limits for the model "3m", in the proportion that the defaults have to a 7B model."""
 METHODS = {
     "full": ["training.method=full"],
     "lora": ["training.method=lora", "lora.rank=16"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=2", "lisa.interval_steps=100"],
+    "lisa-bf16": [
+        "training.method=lisa",
+        "lisa.interval_steps=1",
+        "training.precision=bf16",
+        "training.gradient_checkpointing=true",
+    ],
 }
-CASES = [
+FP32_CASES = [
     ("full", "single"),
     ("full", "ddp"),
     ("full", "fsdp"),
@@ -67,6 +90,12 @@ CASES = [
     ("lora", "single"),
     ("lisa", "single"),
 ]
+CASES = {
+    "5m": FP32_CASES,
+    "3m": [("lisa-bf16", strategy) for strategy in ("single", "fsdp", "zero3", "zero3-offloaded")],
+    "45m": FP32_CASES,
+}
+"""Size of the model -> methods and strategies."""
 
 
 def _rss_anon() -> int:
@@ -98,9 +127,9 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.data.batching.batch import collate
-    from raylm.models.load import load_model
-    from raylm.models.prepare import prepare_model
-    from raylm.objectives.module import LossModule
+    from raylm.objectives.build import make_module
+    from raylm.objectives.load import load_weights
+    from raylm.objectives.roles import make_policy_use
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
@@ -137,28 +166,32 @@ def _work(options: argparse.Namespace) -> None:
     base = 0
     if options.allocations and not late:
         profiler.start()
-    model = load_model(config.model, device)
+    precision = config.training.precision
+    model = load_weights(make_policy_use(config), device, precision)
     loaded = _rss_anon() - before
-    module = LossModule(prepare_model(model, config))
+    module = make_module(model, config, device, precision)
     module.train()
     strategy = build_strategy(
         config,
         module,
         lambda trainable: build_optimizer(trainable, config.optimizer),
         device,
-        precision="fp32",
+        precision=precision,
         world_size=world,
     )
+    lisa = None
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
-        strategy.train_only(lisa.select_parameters(0))
     held = 0
+    parked: list[int] = []  # by step
     update = strategy.optimizer_step
 
     def measured_update() -> None:
         nonlocal held
         gc.collect()
-        held = _held() - held_before
+        host_values = strategy.parking.host_values.values() if strategy.parking else ()
+        parked.append(sum(values.nbytes for values in host_values if values is not None))
+        held = _held() - held_before - parked[-1]
         update()
 
     strategy.optimizer_step = measured_update  # type: ignore[method-assign]
@@ -169,11 +202,14 @@ def _work(options: argparse.Namespace) -> None:
             gc.collect()
             base = _held() - held_before
             profiler.start()
+        interval, position = divmod(step, config.lisa_or_default.interval_steps)
+        if lisa and position == 0:
+            strategy.train_only(lisa.select_parameters(interval))
         batches = []
         for _ in range(config.count_gradient_accumulation_steps()):
             ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
             batches.append(collate(ids, [np.ones(len(part), bool) for part in ids]))
-        train_step(strategy, batches, max_grad_norm=1.0, precision="fp32", step=step)
+        train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)
     figures = {"held": held, "peak": _rss_anon() - before, "loaded": loaded}
     if options.allocations:
         profiler.stop()
@@ -182,7 +218,7 @@ def _work(options: argparse.Namespace) -> None:
             if event.name() == "[memory]":
                 live += event.nbytes()
                 highest = max(highest, live)
-        figures = {"held": held, "allocated": highest}
+        figures = {"held": held, "allocated": highest - max(parked)}
     Path(options.result).write_text(json.dumps(figures))
 
 
@@ -259,29 +295,35 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data.jsonl"
         data.write_text('{"text": "one two three four five six seven eight nine ten"}\n' * 200)
-        print(f"{'MiB on rank 0':24}{'held':>8}{'planned':>9}{'allocated':>11}{'planned':>9}{'resident':>10}")
+        print(f"{'MiB on rank 0':32}{'held':>8}{'planned':>9}{'allocated':>11}{'planned':>9}{'resident':>10}")
         for size in SIZES:
             model = _model(size, Path(scratch))
-            for method, strategy in CASES:
+            for method, strategy in CASES[size]:
                 name = f"{size}-{method}-{strategy}"
                 if wanted and name not in wanted:
                     continue
-                base = {
+                base: dict[str, Any] = {
                     "model": {"path": str(model)},
                     "data": {"train": "unused.json"},
                     "run": {"dir": f"{scratch}/{name}"},
                     "training": {"precision": "fp32", "global_batch_size": 1 if strategy == "single" else 2},
                 }
+                base["training.gradient_checkpointing"] = False
+                tokens = options.tokens
+                if size == "3m":
+                    tokens //= 8  # most CPUs emulate bf16
+                    if strategy.startswith("zero"):
+                        base["deepspeed.config"] = {"zero_optimization": SCALED_ZERO}
                 config = load_config(TrainConfig, base, METHODS[method] + STRATEGIES[strategy])
                 tree = config.model_dump(mode="json", exclude_unset=True)
-                planned = _planned(tree, data, tokens=options.tokens)
-                allocations = measure(tree, steps=options.steps, tokens=options.tokens, allocations=True)
-                resident = measure(tree, steps=options.steps, tokens=options.tokens)["peak"]
+                planned = _planned(tree, data, tokens=tokens)
+                allocations = measure(tree, steps=options.steps, tokens=tokens, allocations=True)
+                resident = measure(tree, steps=options.steps, tokens=tokens)["peak"]
                 held = allocations["held"]
                 allocated = allocations["allocated"]
                 report[name] = {
                     "held, MiB": round(held / 2**20),
-                    "planned / held": round(planned["held"] / (held - _bucket_bytes(strategy, size)), 3),
+                    "planned / held": round(planned["held"] / (held - _bucket_bytes(config, size)), 3),
                     "allocated, MiB": round(allocated / 2**20),
                     "planned / allocated": round(planned["peak"] / allocated, 3),
                     "resident, MiB": round(resident / 2**20),
@@ -289,13 +331,18 @@ def main() -> None:
                 shown = (held, planned["held"], allocated, planned["peak"], resident)
                 widths = (8, 9, 11, 9, 10)
                 cells = (f"{value / 2**20:>{width}.0f}" for value, width in zip(shown, widths, strict=True))
-                print(f"{name:24}{''.join(cells)}", flush=True)
+                print(f"{name:32}{''.join(cells)}", flush=True)
     print(json.dumps(report))
 
 
-def _bucket_bytes(strategy: str, size: str) -> int:
+def _bucket_bytes(config: "TrainConfig", size: str) -> int:
     """ZeRO-3's bucket lies beside weights, gradients and state; the plan has it under communication."""
-    return 4 * max(SIZES[size]["hidden_size"] ** 2, 5_000_000) if strategy == "zero3" else 0
+    from raylm.config.deepspeed import build_deepspeed_config
+
+    if config.strategy != "deepspeed" or not config.shards_weights:
+        return 0
+    zero = build_deepspeed_config(config, hidden_size=SIZES[size]["hidden_size"])["zero_optimization"]
+    return 4 * int(zero["reduce_bucket_size"])
 
 
 if __name__ == "__main__":
