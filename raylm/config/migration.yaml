@@ -44,6 +44,7 @@ Axolotl:
   optimizer: "`optimizer.name`; adamw_torch and adamw_torch_fused are `optimizer.name=adamw`, the default"
   lr_scheduler: "`schedule.name`"
   cosine_min_lr_ratio: "`schedule.min_ratio`"
+  activation_offloading: "`training.gradient_checkpointing=offload`"
   context_parallel_size: "`training.sequence_parallel_size`"
   evals_per_epoch: "`training.evals_per_epoch`"
   saves_per_epoch: "`checkpoint.saves_per_epoch`"
@@ -105,6 +106,7 @@ LLaMA-Factory:
   micro_batch_size: "`training.micro_batch_size`"
   global_batch_size: "`training.global_batch_size`"
   disable_gradient_checkpointing: "`training.gradient_checkpointing`, with the opposite value"
+  use_unsloth_gc: "`training.gradient_checkpointing=offload`"
   dist_config: "`training.strategy`"
   early_stopping_steps: "`training.early_stopping_patience`"
   ray_num_workers: "`cluster.num_workers`"
@@ -147,6 +149,7 @@ TRL:
   epsilon_high: "`objective.clip_high`; with cispo, this value minus 1"
   importance_sampling_level: "`objective.importance_sampling_level`"
   mask_truncated_completions: "`objective.mask_truncated_completions`"
+  activation_offloading: "`training.gradient_checkpointing=offload`, which offloads the inputs of decoder blocks"
   router_aux_loss_coef: "no counterpart: raylm has no loss that balances the experts"
 
 ms-swift:
@@ -218,7 +221,7 @@ all:
   label_smoothing_factor: "`loss.label_smoothing`"
   bf16: "`training.precision=bf16`; the default uses it where the device supports it"
   fp16: "`training.precision=fp16`"
-  gradient_checkpointing: "`training.gradient_checkpointing`"
+  gradient_checkpointing: "`training.gradient_checkpointing`; the default uses it if the run needs it to fit"
   torch_compile: "`training.compile`"
   deepspeed: "`deepspeed.config=FILE` or `deepspeed.stage=3`, with `training.strategy=deepspeed`"
   fsdp, fsdp_config: "`training.strategy=fsdp`, and the section `fsdp`"

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from pydantic import model_validator
 
@@ -289,6 +289,11 @@ class TrainConfig(BaseConfig):
         return self.data.max_seq_len * (2 if self.objective.spec.row_kind in (PAIRS, LABELED) else 1)
 
     @property
+    def micro_batch_tokens(self) -> int:
+        """Maximum number of tokens that a rank computes in a forward pass."""
+        return self.training.micro_batch_size * self.packed_length // self.training.sequence_parallel_size
+
+    @property
     def exports_best(self) -> bool:
         """Whether the weights of the best evaluation are exported, not those of the last step."""
         if self.export.which == "auto":
@@ -299,6 +304,11 @@ class TrainConfig(BaseConfig):
     def micro_batches_per_step(self) -> int:
         """Number of micro-batches in a global batch, over all ranks."""
         return self.training.global_batch_size // self.training.micro_batch_size
+
+    def replace_checkpointing(self, setting: bool | Literal["offload"]) -> Self:
+        """Returns a copy with this value of `training.gradient_checkpointing`."""
+        training = self.training.model_copy(update={"gradient_checkpointing": setting})
+        return self.model_copy(update={"training": training})
 
     def count_gradient_accumulation_steps(self, world_size: int | None = None) -> int:
         """Returns the number of micro-batches per rank and step. world_size: default is the maximum of

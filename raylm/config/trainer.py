@@ -74,9 +74,11 @@ class TrainerConfig(BaseConfig):
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
     with `deepspeed`) and fp32 on CPUs."""
-    gradient_checkpointing: bool | Annotated[int, Field(ge=1)] = False
+    gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
-    applies it to every n-th decoder block only, starting with the first."""
+    applies it to every n-th decoder block only, starting with the first. `offload`: the inputs of the blocks also wait
+    in host memory. `auto`: the first of `false`, `true` and `offload` that fits by the planner. Results are the same
+    with all values."""
     freeze: tuple[str, ...] = ()
     """Parameters that are not trained: patterns for parts of their names, such as `embed_tokens` or `layers.0`. `*`
     matches any text: `norm` is the final norm, `*norm` are all. A pattern that matches no name is an error. For `full`
@@ -113,6 +115,13 @@ class TrainerConfig(BaseConfig):
     def max_epochs(self) -> int:
         """Maximum number of passes over the data. Each has at least one step."""
         return self.num_epochs or self.max_steps or 1
+
+    @property
+    def checkpointing_interval(self) -> int:
+        """Gradient checkpointing applies to every n-th decoder block. 0 for none, also while it is `auto`."""
+        if isinstance(self.gradient_checkpointing, str):
+            return int(self.gradient_checkpointing == "offload")
+        return int(self.gradient_checkpointing)
 
     @property
     def evaluates_at_intervals(self) -> bool:

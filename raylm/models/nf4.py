@@ -62,6 +62,7 @@ def replace_with_nf4_linears(
             # as in _as_linear4bit
             linear.compute_dtype = compute_dtype
             linear.support_avx512bf16_for_cpu = False
+            linear.register_forward_pre_hook(_autocast_input)
         return
     for name, module in list(blocks.named_modules()):
         if type(module) is nn.Linear and not module.weight.requires_grad:
@@ -84,7 +85,16 @@ def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
     module.bias = linear.bias
     # Otherwise, CPUs with AVX512-BF16 would use a kernel that has no gradients.
     module.support_avx512bf16_for_cpu = False
+    module.register_forward_pre_hook(_autocast_input)
     return module
+
+
+def _autocast_input(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
+    """Makes the output have the data type of autocast, as that of nn.Linear. bitsandbytes converts it to the type of
+    the input, so the activations of the MLP would be fp32."""
+    if not torch.is_autocast_enabled(inputs[0].device.type):
+        return inputs
+    return (inputs[0].to(module.compute_dtype), *inputs[1:])
 
 
 def quantize_weights(part: nn.Module, device: torch.device) -> None:

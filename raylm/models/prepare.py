@@ -13,6 +13,7 @@ import torch
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
+from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
@@ -48,12 +49,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
         freeze(model, config.training.freeze)
     if config.objective.spec.row_kind != SUPERVISED:
         disable_dropout(model)
-    if config.training.gradient_checkpointing:
-        every = int(config.training.gradient_checkpointing)
-        try:
-            unwrap_model(model).gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=every)
-        except ValueError as error:
-            raise ModelError(config.model.path, str(error), "Set training.gradient_checkpointing=false.") from None
+    enable_checkpointing(unwrap_model(model), config.training)
     if config.training.compile:
         compile_blocks(model)
     return model

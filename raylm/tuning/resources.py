@@ -72,8 +72,11 @@ def plan_resources(
             f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
             f"Set max_concurrent_trials={max_trials}, or lower resources.",
         )
-    resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)
-    return resources, max_trials if concurrency == "auto" else concurrency
+    num_trials = max_trials if concurrency == "auto" else concurrency
+    resources = Resources(
+        workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus, shares_nodes=num_trials > 1
+    )
+    return resources, num_trials
 
 
 def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:

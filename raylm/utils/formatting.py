@@ -34,6 +34,11 @@ def format_percent(fraction: float) -> str:
     return f"{100 * fraction:.0f} %"
 
 
+def format_gib(num_bytes: float) -> str:
+    """Returns a number of bytes in GiB, without the unit."""
+    return f"{num_bytes / 2**30:.2f}"
+
+
 def format_duration(seconds: float) -> str:
     """Returns a duration as `0:08`, `1:34` or `2:03:04`."""
     minutes, whole_seconds = divmod(max(0, int(seconds)), 60)

@@ -23,7 +23,7 @@ FAST = ("llama", "gemma3_text", "gpt_oss", "qwen3_moe")
 SETTINGS = {
     "full": ["training.gradient_checkpointing=true"],
     "flex": ["model.attention=flex_attention"],
-    "lora": ["training.method=lora"],
+    "lora": ["training.method=lora", "training.gradient_checkpointing=offload"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=1"],
     "dpo": ["objective.name=dpo"],
     "reward": ["objective.name=reward"],
@@ -111,6 +111,32 @@ def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, 
     """To read the loss and the gradient norm, before the weights change. Each step has four micro-batches."""
     [found] = process.run(1, waits_of_steps, model, tmp_path)
     assert [times for _, times in found] == [2], found
+
+
+def offload_automatically(rank: int, world_size: int, model: Path, folder: Path) -> tuple[object, list[str]]:
+    """Returns the choice of a worker with a tiny part of the GPU, and the devices of the inputs that it keeps."""
+    import gc
+
+    from raylm.models.checkpointing import _OffloadedTensor
+    from raylm.training.job import NodeShare
+    from raylm.training.worker.memory import resolve_checkpointing
+    from raylm.utils.device import autocast
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.training.support import Rows, load_module, make_config
+
+    config = make_config(model, folder, "data.max_seq_len=8192")
+    with pretended_gpu():
+        config = resolve_checkpointing(config, GPU, "bf16", NodeShare(gpu=1e-6), rank=0, world_size=1)
+        module = load_module(config, GPU, "bf16").train()
+        with autocast("bf16", GPU):
+            loss = module(Rows().batch([0]).to(GPU))[0]
+        kept = [value for value in gc.get_objects() if type(value) is _OffloadedTensor]
+        loss.backward()
+    return config.training.gradient_checkpointing, [part.device.type for value in kept for part in value.parts]
+
+
+def test_a_small_gpu_keeps_the_inputs_of_blocks_in_the_host(process: Ranks, model: Path, tmp_path: Path) -> None:
+    assert process.run(1, offload_automatically, model, tmp_path) == [("offload", ["cpu", "cpu"])]
 
 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:

@@ -21,17 +21,17 @@ def config(**cluster: Any) -> TrainConfig:
 
 def test_the_number_of_parallel_trials_leaves_one_cpu_each_for_data() -> None:
     planned = plan_resources([config(num_workers=2, cpus_per_worker=1)], ResourcesConfig(), "auto", [{"CPU": 10.0}])
-    assert planned == (Resources(2, 1, False, threads=1), 3)
+    assert planned == (Resources(2, 1, False, threads=1, shares_nodes=True), 3)
 
 
 def test_trials_with_fractions_of_gpus_share_them() -> None:
     nodes = [{"CPU": 16.0, "GPU": 1.0}]
     half = plan_resources([config()], ResourcesConfig(gpus_per_worker=0.5), "auto", nodes)
-    assert half == (Resources(1, 1, True, gpus_per_worker=0.5, threads=1), 2)
+    assert half == (Resources(1, 1, True, gpus_per_worker=0.5, threads=1, shares_nodes=True), 2)
     whole = plan_resources([config()], ResourcesConfig(), "auto", nodes)
     assert whole == (Resources(1, 1, True, threads=1), 1)
     none = plan_resources([config()], ResourcesConfig(gpus_per_worker=0), "auto", nodes)
-    assert none == (Resources(1, 1, False, threads=1), 8)
+    assert none == (Resources(1, 1, False, threads=1, shares_nodes=True), 8)
 
 
 @pytest.mark.parametrize(

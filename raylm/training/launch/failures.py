@@ -34,7 +34,11 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
         return error
     events = read_events(job.run.path)
     phase = events[-1]["phase"] if events else "starting"
-    memory_error = explain_memory(error, job.config, phase=phase, where=where)
+    config = job.config
+    choices = [event["checkpointing"] for event in events if "checkpointing" in event]
+    if choices and config.training.gradient_checkpointing == "auto":
+        config = config.replace_checkpointing(choices[-1])
+    memory_error = explain_memory(error, config, phase=phase, where=where)
     if memory_error is not None:
         return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):

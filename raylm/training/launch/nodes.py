@@ -16,6 +16,7 @@ from raylm.errors import ClusterError, RaylmError, first_line
 from raylm.runs.checkpoints.mirror import check_writable
 from raylm.runs.run_dir import RunDir
 from raylm.training.code_fingerprints import list_code_files
+from raylm.training.job import NodeShare
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -44,6 +45,8 @@ class Resources:
     """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
     threads: int | None = None
     """CPU threads of each worker. Default: the CPUs of the node divided by its workers."""
+    shares_nodes: bool = False
+    """Whether other runs start on the same nodes at the same time, as the trials of a sweep do."""
 
     @property
     def per_worker(self) -> dict[str, float]:
@@ -51,6 +54,14 @@ class Resources:
         if self.use_gpu:
             return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
         return {"CPU": self.cpus_per_worker}
+
+    def compute_share(self, node: Mapping[str, float]) -> NodeShare:
+        """Returns a worker's part of the memory of a node with these resources. If runs share the node, its part of the
+        host memory is its part of the GPUs, or without GPUs of the CPUs."""
+        if not self.shares_nodes:
+            return NodeShare(self.gpus_per_worker)
+        name = "GPU" if self.use_gpu else "CPU"
+        return NodeShare(self.gpus_per_worker, self.per_worker[name] / node[name])
 
 
 def find_resources(config: TrainConfig, run: RunDir) -> Resources:
@@ -267,12 +278,16 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
 
 def count_cpus() -> int:
     """Returns the number of CPUs that this node may use. Ray knows if a container has fewer than its machine."""
+    cores = os.cpu_count() or 1
+    return min(cores, int(read_node_resources().get("CPU", 0)) or cores)
+
+
+def read_node_resources() -> dict[str, float]:
+    """Returns the resources of this node, by Ray's names."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
-    cores = os.cpu_count() or 1
-    sizes = [int(node["Resources"].get("CPU", 0)) for node in ray.nodes() if node["NodeID"] == here]
-    return min([cores, *filter(None, sizes)])
+    return next((node["Resources"] for node in ray.nodes() if node["NodeID"] == here), {})
 
 
 def choose_interface() -> None:

@@ -54,6 +54,9 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     fsdp = config.fsdp_or_default
     zero = config.deepspeed_or_default
     is_computing = phase in ("training", "evaluating")
+    is_training = phase == "training"
+    offloads = training.gradient_checkpointing == "offload"
+    fills_host = offloads and not on_gpu
     has_model = phase != "loading the model"
     on_fsdp = has_model and config.strategy == "fsdp"
     uses_zero = training.strategy == "deepspeed"
@@ -62,7 +65,8 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile
     candidates = {
         "training.micro_batch_size=1": is_computing and training.micro_batch_size > 1,
-        "training.gradient_checkpointing=true": phase == "training" and int(training.gradient_checkpointing) != 1,
+        "training.gradient_checkpointing=true": is_training and (training.checkpointing_interval != 1 or fills_host),
+        "training.gradient_checkpointing=offload": is_training and on_gpu and not offloads,
         f"data.max_seq_len below {config.data.max_seq_len}": is_computing,
         "training.strategy=fsdp": has_model and config.strategy == "ddp" and not uses_zero,
         "fsdp.reshard_after_forward=true": on_fsdp and not fsdp.reshard_after_forward,

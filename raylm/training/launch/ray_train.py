@@ -29,6 +29,7 @@ from raylm.training.launch.nodes import (
     count_cpus,
     make_unshared_error,
     open_port,
+    read_node_resources,
 )
 from raylm.utils.cluster import WORKER_ENVIRONMENT, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
@@ -303,6 +304,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
             rank=rank,
             world_size=world_size,
             is_node_preempted=is_preempted,
+            share=data.resources.compute_share(read_node_resources()),
         )
 
 

@@ -3,6 +3,7 @@
 It needs neither Ray nor the weights, and makes every check that a run makes before Ray starts.
 """
 
+import math
 from dataclasses import dataclass
 
 import psutil
@@ -15,6 +16,7 @@ from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
+from raylm.training.planning.checkpointing import MemoryLimits, choose_checkpointing
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
@@ -31,6 +33,7 @@ class Plan:
     rejected: unusable rows by reason, among the rows that were read.
     sequences: number of training sequences before packing.
     packed_sequences_per_step: number of packed sequences in a global batch.
+    gradient_checkpointing: its value, with `auto` resolved. checkpointing: the same as text, with the reason.
     flops: floating-point operations of all matrix products (models/flops.py).
     seconds: duration at `tokens_per_second`.
     limit_bytes: memory for the tensors of a rank.
@@ -61,6 +64,8 @@ class Plan:
     tokens_per_second: float
     rate_source: str
     seconds: float
+    gradient_checkpointing: bool | int | str
+    checkpointing: str
     limit_bytes: int
     limit_source: str
     memory: tuple[Memory, ...]
@@ -111,6 +116,18 @@ def plan_training(
         evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.run.seed, where="data.eval")
         if evaluated.exact:
             plan_evaluation(config, evaluated.table.lengths, evaluated.table.weights.sources)
+    workers = config.cluster.max_workers
+    node_workers = min(workers, torch.cuda.device_count()) if on_gpu else workers
+    node_limit = 0 if memory_gib else psutil.virtual_memory().total
+    limit, limit_source = _find_memory_limit(device, workers, memory_gib)
+    checkpointing = str(config.training.gradient_checkpointing).lower()
+    if checkpointing == "auto":
+        limits = MemoryLimits(None, limit)
+        if on_gpu:
+            limits = MemoryLimits(limit, (node_limit or math.inf) / node_workers - PROCESS_BYTES)
+        choice = choose_checkpointing(config, limits, device, precision)
+        config = config.replace_checkpointing(choice.setting)
+        checkpointing = f"auto uses {choice.describe()}"
     module, trainable = _build_meta_module(config, precision)
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
@@ -120,7 +137,6 @@ def plan_training(
         warn_about_run_length(config, steps)
     tokens = tokens_per_step * steps
     flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_token_ratio)
-    workers = config.cluster.max_workers
     rate = tokens_per_second
     rate_source = "given"
     if rate is None:
@@ -129,10 +145,7 @@ def plan_training(
             peak *= workers
         rate = utilization * peak / flops
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
-    limit, limit_source = _find_memory_limit(device, workers, memory_gib)
-    micro_batch_tokens = (
-        config.training.micro_batch_size * config.packed_length // config.training.sequence_parallel_size
-    )
+    micro_batch_tokens = config.micro_batch_tokens
     mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
     memory = estimate_memory_by_strategy(
         module,
@@ -146,10 +159,7 @@ def plan_training(
     )
     chosen = next(estimate for estimate in memory if estimate.chosen)
     rank_bytes = PROCESS_BYTES + chosen.host
-    if on_gpu:
-        node_workers = min(workers, torch.cuda.device_count())
-    else:
-        node_workers = workers
+    if not on_gpu:
         rank_bytes += chosen.peak
     return Plan(
         model=config.model.path,
@@ -174,12 +184,14 @@ def plan_training(
         tokens_per_second=rate,
         rate_source=rate_source,
         seconds=tokens / rate,
+        gradient_checkpointing=config.training.gradient_checkpointing,
+        checkpointing=checkpointing,
         limit_bytes=limit,
         limit_source=limit_source,
         memory=memory,
         node_workers=node_workers,
         node_bytes=node_workers * rank_bytes + chosen.exporting,
-        node_limit_bytes=0 if memory_gib else psutil.virtual_memory().total,
+        node_limit_bytes=node_limit,
     )
 
 

@@ -113,8 +113,9 @@ def estimate_memory_by_strategy(
     precision: str,
     on_gpu: bool,
     limit_bytes: int,
+    alternatives: Sequence[tuple[str, dict[str, Any]]] = STRATEGY_VARIANTS,
 ) -> tuple[Memory, ...]:
-    """Returns the memory of one rank for the configuration, and for each of LAYOUTS that it supports.
+    """Returns the memory of one rank for the configuration, and for each of `alternatives` that it supports.
 
     module: on the meta device, with the same `requires_grad` as in a step.
     tokens, loss_tokens, sequences: size of a micro-batch.
@@ -141,7 +142,7 @@ def estimate_memory_by_strategy(
 
     configs = [
         _replace_strategy(config, strategy, settings)
-        for strategy, settings in STRATEGY_VARIANTS
+        for strategy, settings in alternatives
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
         and supports_strategy(config.optimizer.name, strategy)
@@ -224,7 +225,7 @@ def _estimate_memory(
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
-    if keeps_copies and config.training.gradient_checkpointing:  # otherwise, `traced` contains the converted weights
+    if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
         pass_peak += device_gradients
@@ -247,7 +248,7 @@ def _estimate_memory(
         communication=buffers.gathered + buffers.buckets,
         loading=loading,
         peak=max(pass_peak, update_peak, loading),
-        host=host,
+        host=host + traced.offloaded,
         exporting=_estimate_export_bytes(config, module),
         fits=True,
     )

@@ -5,9 +5,8 @@ from datetime import timedelta
 
 from raylm.training.planning.estimate import Plan
 from raylm.training.planning.memory import Memory
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, format_gib
 
-GIB = 2**30
 _TOTALS = ("peak", "host")
 _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communication", "loading", "exporting")
 """Fields of Memory. A table with all of them for each strategy would be 190 characters wide."""
@@ -40,16 +39,17 @@ def format_plan(plan: Plan) -> list[str]:
     if rejected:
         lines.append(f"rejected rows   {rejected}, among the rows that were read")
     workers = format_count(plan.node_workers, "worker")
-    node = f"a node with {workers} needs {_format_gib(plan.node_bytes)} GiB of host memory"
+    node = f"a node with {workers} needs {format_gib(plan.node_bytes)} GiB of host memory"
     if plan.node_limit_bytes:
-        node += f", {_format_gib(plan.node_limit_bytes)} available"
+        node += f", {format_gib(plan.node_limit_bytes)} available"
     lines += [
         f"steps           {qualifier}{plan.steps:,}, per epoch {qualifier}{epochs}; a step has {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         f"time            {duration} at {plan.tokens_per_second:,.0f} tokens/s ({plan.rate_source})",
+        f"checkpointing   {plan.checkpointing}",
         "",
-        f"memory of one rank in GiB; {_format_gib(plan.limit_bytes)} available ({plan.limit_source})",
+        f"memory of one rank in GiB; {format_gib(plan.limit_bytes)} available ({plan.limit_source})",
         *_format_totals(plan.memory),
         f"parts of {plan.chosen.name}:",
         *_format_parts(plan.chosen),
@@ -66,19 +66,15 @@ def _format_totals(estimates: Sequence[Memory]) -> list[str]:
     for memory in estimates:
         name = f"{'*' if memory.chosen else ' '} {memory.name}"
         fits = "yes" if memory.fits else "no"
-        cells.append([name, str(memory.workers), *(_format_gib(getattr(memory, total)) for total in _TOTALS), fits])
+        cells.append([name, str(memory.workers), *(format_gib(getattr(memory, total)) for total in _TOTALS), fits])
     return _align(cells)
 
 
 def _format_parts(memory: Memory) -> list[str]:
     """Returns a table of the tensors in the memory of a rank."""
-    return _align([["  ", *_PARTS], ["  ", *(_format_gib(getattr(memory, part)) for part in _PARTS)]])
+    return _align([["  ", *_PARTS], ["  ", *(format_gib(getattr(memory, part)) for part in _PARTS)]])
 
 
 def _align(cells: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join([line[0].ljust(widths[0]), *map(str.rjust, line[1:], widths[1:])]) for line in cells]
-
-
-def _format_gib(num_bytes: int) -> str:
-    return f"{num_bytes / GIB:.2f}"

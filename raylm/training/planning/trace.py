@@ -24,6 +24,7 @@ from raylm.objectives.sft import SftObjective
 
 T = TypeVar("T")
 
+CPU = torch.device("cpu")
 META = torch.device("meta")
 _PRODUCTS = {
     torch.nn.functional.linear,
@@ -43,11 +44,13 @@ class TracedMemory:
     activations: saved for the backward pass when the decoder is done.
     loss: maximum in addition to them while the loss is computed, including the gradient of the output layer.
     peak: maximum at any time, including gradients.
+    offloaded: inputs of checkpointed blocks in host memory. The other fields do not include them.
     """
 
     activations: int
     loss: int
     peak: int
+    offloaded: int
 
 
 def trace_micro_batch(
@@ -69,7 +72,7 @@ def trace_micro_batch(
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
         no copies of them.
     """
-    dtype = torch.bfloat16 if precision == "bf16" else torch.float32
+    dtype = torch.float32 if precision == "fp32" else torch.bfloat16  # fp16 has the same size
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)
@@ -107,7 +110,7 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return TracedMemory(activations, loss_peak - activations, live.peak)
+    return TracedMemory(activations, loss_peak - activations, live.peak, live.offloaded)
 
 
 class _LiveMemoryMode(TorchDispatchMode):
@@ -121,6 +124,7 @@ class _LiveMemoryMode(TorchDispatchMode):
             self._seen[tensor.untyped_storage()] = True
         self.now = 0
         self.peak = 0
+        self.offloaded = 0
 
     def count(self, tensor: Tensor) -> None:
         storage = tensor.untyped_storage()
@@ -142,7 +146,11 @@ class _LiveMemoryMode(TorchDispatchMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        output = func(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        if func is torch.ops.aten._to_copy.default and kwargs.get("non_blocking") and kwargs.get("device") == CPU:
+            self.offloaded += args[0].nbytes  # by models/checkpointing.py. A meta tensor has no values to copy
+            return torch.empty((), dtype=args[0].dtype).expand(args[0].shape)
+        output = func(*args, **kwargs)
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.device == META:
                 self.count(leaf)

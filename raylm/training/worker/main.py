@@ -4,11 +4,13 @@ calls it."""
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
 from raylm.models.load import get_head_dim
@@ -33,11 +35,12 @@ from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import WorkerData, WorkerJob, WorkerResult
+from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.loop import run_loop
+from raylm.training.worker.memory import resolve_checkpointing
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
@@ -124,10 +127,12 @@ def run_worker(
     rank: int,
     world_size: int,
     is_node_preempted: Callable[[], bool] = lambda: False,
+    share: NodeShare | None = None,
 ) -> WorkerResult:
     """Trains on this rank. Rank 0 also exports the model.
 
     is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
+    share: this worker's part of the memory. Default: all that is free.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
@@ -137,11 +142,13 @@ def run_worker(
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
+    config = resolve_checkpointing(config, device, precision, share or NodeShare(), rank=rank, world_size=world_size)
+    job = replace(job, config=config)
 
     def place_model(model: "PreTrainedModel") -> Strategy:
         module = make_module(model, config, device, precision)
         if events:
-            _report_parameters(module, events)
+            _report_model(module, config, events)
         return build_strategy(
             config,
             module,
@@ -196,8 +203,9 @@ def run_worker(
     return WorkerResult(run.step, run.stopped, exported_step)
 
 
-def _report_parameters(module: LossModule, events: EventsWriter) -> None:
+def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
     total = sum(parameter.numel() for parameter in module.parameters())
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
-    events.write("placing the model", parameters=total, trainable_parameters=trained)
+    checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
+    events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)

@@ -33,8 +33,9 @@ def test_the_message_of_torchs_cuda_allocator() -> None:
     assert error is not None
     assert str(error).startswith(
         "rank 1 on node-2: out of GPU memory while training: 4.64 GiB more needed, 3.64 GiB of 94.97 GiB free. "
-        "Settings that need less: training.micro_batch_size=1, training.gradient_checkpointing=true (continue "
-        "with training.resume=auto); in a new run, data.max_seq_len below 4096, "
+        "Settings that need less: training.micro_batch_size=1, training.gradient_checkpointing=true, "
+        "training.gradient_checkpointing=offload (continue with training.resume=auto); in a new run, "
+        "data.max_seq_len below 4096, "
     )
     other = explain_memory(RuntimeError("CUDA error: out of memory\nCompile with"), config, phase="saving", where="r")
     assert other is not None
@@ -66,7 +67,7 @@ CONFIGURATIONS = [
     ("training.global_batch_size=1", "training.freeze=[embed_tokens]"),
     ("training.method=lora", "training.compile=true"),
     ("training.method=lisa", "lisa.num_active_layers=1"),
-    ("training.method=trainable_tokens",),
+    ("training.method=trainable_tokens", "training.gradient_checkpointing=offload"),
     ("cluster.num_workers=2",),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.reshard_after_forward=false"),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.cpu_offload=true", "training.method=lora"),
@@ -86,6 +87,6 @@ def test_each_setting_is_valid_and_new(overrides: tuple[str, ...], phase: str, o
 
 
 def test_nothing_is_left_at_the_limit() -> None:
-    limit = ("training.method=qlora", "training.gradient_checkpointing=true", "training.global_batch_size=1")
+    limit = ("training.method=qlora", "training.gradient_checkpointing=offload", "training.global_batch_size=1")
     assert list_memory_settings(_config(*limit), phase="training", on_gpu=True) == ["data.max_seq_len below 4096"]
     assert list_memory_settings(_config(*limit), phase="loading the model", on_gpu=True) == []

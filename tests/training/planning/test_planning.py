@@ -23,7 +23,7 @@ from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.training.planning.estimate import Plan
+from raylm.training.planning.estimate import PROCESS_BYTES, Plan
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.report import _format_parts, _format_totals, format_plan
@@ -242,6 +242,15 @@ def test_time_and_room(make_plan: Any) -> None:
     marked = [line for line in format_plan(plan) if line.startswith("* ")]
     assert len(marked) == 1
     assert marked[0].startswith("* single")
+
+
+def test_a_plan_shows_what_auto_chooses(make_plan: Any) -> None:
+    roomy = make_plan()
+    assert roomy.gradient_checkpointing is False
+    assert any(line.startswith("checkpointing   auto uses false: a rank") for line in format_plan(roomy))
+    tight = make_plan(memory_gib=(PROCESS_BYTES + roomy.chosen.peak + roomy.chosen.host) / 2**30)
+    assert tight.gradient_checkpointing is True
+    assert tight.chosen.activations < roomy.chosen.activations
 
 
 def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:

@@ -1,0 +1,80 @@
+"""Gradient checkpointing: decoder blocks keep only their inputs, and compute their activations again in the backward
+pass. With offloading, these inputs wait in host memory.
+
+Inputs are offloaded in parts of one size. PyTorch rounds pinned allocations up to a power of two and never releases
+them, so full tensors (`save_on_cpu`, which transformers uses) can need twice their size, and more if the length of
+micro-batches varies. Copies run on the stream of the computation and do not overlap with it.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeVar
+
+import torch
+from torch import Tensor
+from torch.utils.checkpoint import checkpoint
+
+from raylm.config.trainer import TrainerConfig
+from raylm.errors import ModelError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+T = TypeVar("T")
+
+PART_BYTES = 64 * 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class _OffloadedTensor:
+    """A contiguous tensor of `device`, as flat parts in host memory."""
+
+    parts: list[Tensor]
+    shape: torch.Size
+    device: torch.device
+
+
+def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> None:
+    """Applies `training.gradient_checkpointing`. `auto` does nothing: a worker replaces it before it loads the model.
+
+    Raises ModelError if the model does not support gradient checkpointing.
+    """
+    if not config.checkpointing_interval:
+        return
+    try:
+        model.gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=config.checkpointing_interval)
+    except ValueError as error:
+        raise ModelError(model.name_or_path, str(error), "Set training.gradient_checkpointing=false.") from None
+    if config.gradient_checkpointing == "offload":
+        for module in model.modules():
+            if hasattr(module, "_gradient_checkpointing_func"):
+                module._gradient_checkpointing_func = _checkpoint_with_offloading
+
+
+def _checkpoint_with_offloading(function: Callable[..., T], *arguments: object, **options: object) -> T:
+    """The hooks get only the arguments, because `checkpoint` has its own hooks for the tensors of the function."""
+    with torch.autograd.graph.saved_tensors_hooks(_offload, _restore):
+        output: T = checkpoint(function, *arguments, use_reentrant=False, **options)
+    return output
+
+
+def _offload(tensor: Tensor) -> Tensor | _OffloadedTensor:
+    """Masks, positions and views stay on the device: other blocks use their memory, so a copy would not release it."""
+    if not (tensor.requires_grad and tensor.is_contiguous()):
+        return tensor.detach()
+    # From a GPU, `non_blocking` copies into pinned memory.
+    parts = [part.to("cpu", non_blocking=True, copy=True) for part in _split(tensor.detach())]
+    return _OffloadedTensor(parts, tensor.shape, tensor.device)
+
+
+def _restore(saved: Tensor | _OffloadedTensor) -> Tensor:
+    if isinstance(saved, Tensor):
+        return saved
+    tensor = torch.empty(saved.shape, dtype=saved.parts[0].dtype, device=saved.device)
+    for target, part in zip(_split(tensor), saved.parts, strict=True):
+        target.copy_(part, non_blocking=True)
+    return tensor
+
+
+def _split(tensor: Tensor) -> tuple[Tensor, ...]:
+    return tensor.view(-1).split(PART_BYTES // tensor.itemsize)

@@ -1,0 +1,194 @@
+"""Resolves `training.gradient_checkpointing=auto`: the fastest of `false`, `true` and `offload` that fits.
+
+The planner needs seconds for each setting. So a formula first gives a generous upper bound, and a run that fits by this
+bound is not traced. Micro-batches are assumed to be full, with a loss on every token, so the choice needs no data.
+"""
+
+import math
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal
+
+import torch
+
+from raylm.config.train import TrainConfig
+from raylm.errors import first_line
+from raylm.models.attention.state_space import find_mixers
+from raylm.models.load import build_meta_model, select_attention
+from raylm.models.vision import get_vision_modules
+from raylm.objectives.roles import make_teacher_use
+from raylm.utils.formatting import format_gib
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+Setting = bool | Literal["offload"]
+
+MARGIN = 0.1
+"""Fraction of the memory that stays free for what the planner does not count: fragmentation, and buffers of kernels."""
+_BYTES_PER_PARAMETER = 40
+"""A weight, its gradient, its optimizer state, and the copies for a checkpoint. Full fine-tuning with AdamW has 28."""
+_BYTES_PER_FEATURE = 8
+"""Activations of a token for each input and output feature of a matrix. Llama has about 4 in fp32."""
+_BYTES_PER_LOGIT = 24
+_LOSS_CHUNK_TOKENS = 1024
+_ADAPTER_FACTOR = 2
+"""Dropout and DoRA keep further copies of the inputs and outputs of a matrix."""
+_UNPLANNED_FACTOR = 16
+"""For the activations of layers that the planner does not count."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryLimits:
+    """Memory that one rank may use, in bytes. gpu: None on a CPU. host: infinite if it is unknown."""
+
+    gpu: float | None
+    host: float
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointingChoice:
+    """A value of `training.gradient_checkpointing`, and why it was chosen. is_certain: whether it is known to fit."""
+
+    setting: Setting
+    reason: str
+    is_certain: bool = True
+
+    def describe(self) -> str:
+        """Returns the value as on the command line, and the reason."""
+        return f"{str(self.setting).lower()}: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Demand:
+    """The bytes that a setting needs in one kind of memory, and those that it may use."""
+
+    memory: str
+    needed: float
+    usable: float
+
+    @property
+    def overuse(self) -> float:
+        """Ratio of both. 1 if the setting fits."""
+        return max(1.0, self.needed / max(1.0, self.usable))
+
+    def describe(self) -> str:
+        usable = f" of {format_gib(self.usable)}" if math.isfinite(self.usable) else ""
+        return f"{format_gib(self.needed)}{usable} GiB of {self.memory} memory"
+
+
+def choose_checkpointing(
+    config: TrainConfig, limits: MemoryLimits, device: torch.device, precision: str
+) -> CheckpointingChoice:
+    """Returns the fastest setting that leaves MARGIN of the limits free. Reads no weights.
+
+    If no setting does, returns the one that exceeds the limits least. If the run cannot be planned, returns `true`.
+    config: with the number of workers that train.
+    Raises ModelError if the configuration of the model cannot be loaded.
+    """
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    if not model.supports_gradient_checkpointing:
+        return CheckpointingChoice(False, f"{type(model).__name__} does not support it")
+    unplanned = _find_unplanned_part(config, model, device, precision)
+    bound = compute_upper_bound(config, model, is_planned=not unplanned)
+    demands = _list_demands(limits, gpu=bound, host=bound)
+    if _fits(demands):
+        return CheckpointingChoice(False, f"a rank needs less than {demands[0].describe()}")
+    if unplanned:
+        return CheckpointingChoice(True, f"the planner does not count the memory of {unplanned}", is_certain=False)
+    try:
+        return _choose_by_planner(config, limits, precision)
+    except Exception as error:  # the code of a model can fail in any way on tensors without values
+        reason = f"the planner cannot trace this model ({type(error).__name__}: {first_line(error)})"
+        return CheckpointingChoice(True, reason, is_certain=False)
+
+
+def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_planned: bool = True) -> int:
+    """Returns more bytes than a rank needs without gradient checkpointing, on the device and in the host together.
+
+    It assumes that all weights are trained and that none are sharded. model: on the meta device, without adapters.
+    is_planned: False if the model has layers that the planner does not count.
+    """
+    tokens = config.micro_batch_tokens
+    tables = (model.get_input_embeddings(), model.get_output_embeddings())
+    table_weights = {table.weight for table in tables if table}
+    matrices = [weight for weight in model.parameters() if weight.ndim > 1 and weight not in table_weights]
+    features = sum(weight.numel() // size for weight in matrices for size in weight.shape[-2:])  # with all experts
+    activations = tokens * features * _BYTES_PER_FEATURE
+    if config.method.adapter:
+        activations *= _ADAPTER_FACTOR
+    if not is_planned:
+        activations *= _UNPLANNED_FACTOR
+    logits = min(tokens, _LOSS_CHUNK_TOKENS) * model.config.get_text_config().vocab_size
+    parameters = model.num_parameters()
+    if config.objective.teacher:
+        parameters += build_meta_model(make_teacher_use(config).config).num_parameters()
+    total: int = parameters * _BYTES_PER_PARAMETER + activations + logits * _BYTES_PER_LOGIT
+    return total
+
+
+def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel", device: torch.device, precision: str) -> str:
+    """Returns the part of a run whose activations the planner does not count, or an empty string."""
+    if find_mixers(model):  # their memory depends on the installed kernels
+        return "state-space layers"
+    if config.training.vision_tower and get_vision_modules(model):
+        return "a trained vision tower"
+    if select_attention(config.model, model.config, device, precision=precision) == "eager":
+        return "eager attention"
+    return ""
+
+
+def _choose_by_planner(config: TrainConfig, limits: MemoryLimits, precision: str) -> CheckpointingChoice:
+    settings: list[Setting] = [False, True]
+    if limits.gpu is not None:  # on a CPU, offloading saves nothing
+        settings.append("offload")
+    demands: dict[Setting, list[_Demand]] = {}
+    for setting in settings:
+        demands[setting] = _estimate_demands(config.replace_checkpointing(setting), limits, precision)
+        if _fits(demands[setting]):
+            break
+    # The larger excess counts first. Among equal settings, `min` returns the first, which is the fastest.
+    best = min(demands, key=lambda setting: sorted((demand.overuse for demand in demands[setting]), reverse=True))
+    needs = " and ".join(demand.describe() for demand in demands[best])
+    others = [
+        f"{str(other).lower()} needs {format_gib(demands[other][0].needed)}" for other in demands if other != best
+    ]
+    reason = "; ".join([f"a rank needs {needs}", *others])
+    choice = CheckpointingChoice(best, reason)
+    if _fits(demands[best]):
+        return choice
+    return replace(choice, reason=f"no setting leaves {MARGIN:.0%} of the memory free: {reason}", is_certain=False)
+
+
+def _estimate_demands(config: TrainConfig, limits: MemoryLimits, precision: str) -> list[_Demand]:
+    from raylm.training.planning.estimate import _build_meta_module
+    from raylm.training.planning.memory import estimate_memory_by_strategy
+
+    tokens = config.micro_batch_tokens
+    module, _ = _build_meta_module(config, precision)
+    (memory,) = estimate_memory_by_strategy(
+        module,
+        config,
+        tokens=tokens,
+        loss_tokens=tokens,
+        sequences=1,
+        precision=precision,
+        on_gpu=limits.gpu is not None,
+        limit_bytes=0,
+        alternatives=(),
+    )
+    host = memory.host
+    if limits.gpu is None:
+        host += memory.peak
+    return _list_demands(limits, gpu=memory.peak, host=host)
+
+
+def _list_demands(limits: MemoryLimits, *, gpu: int, host: int) -> list[_Demand]:
+    """Returns the demands of a rank, first that on the memory of its device."""
+    in_host = _Demand("host", host, limits.host * (1 - MARGIN))
+    if limits.gpu is None:
+        return [in_host]
+    return [_Demand("GPU", gpu, limits.gpu * (1 - MARGIN)), in_host]
+
+
+def _fits(demands: list[_Demand]) -> bool:
+    return all(demand.needed <= demand.usable for demand in demands)
