@@ -41,6 +41,24 @@ def _is_scaled(embedding: nn.Embedding) -> bool:
     return type(embedding).forward is not nn.Embedding.forward
 
 
+def select_autocast_matrices(block: nn.Module) -> set[nn.Parameter]:
+    """Returns the weights of a decoder block that are used only in products under autocast: the matrices of linear
+    layers and of experts.
+
+    A step gives the same results if they are stored in its own data type, instead of fp32. All other parameters must
+    not be rounded: norms, biases, convolutions, Mamba's `A_log`, and routers, of which some turn autocast off.
+    """
+    from transformers.pytorch_utils import Conv1D
+
+    matrices: set[nn.Parameter] = set()
+    for module in block.modules():
+        if isinstance(module, nn.Linear | Conv1D):  # GPT-2's Conv1D is a linear layer
+            matrices.update(weight for weight in module.parameters(recurse=False) if weight.ndim == 2)
+        elif type(module).__name__.endswith("Experts"):
+            matrices.update(weight for weight in module.parameters(recurse=False) if weight.ndim == 3)
+    return matrices
+
+
 def convert_weights(model: "PreTrainedModel | PeftModel", precision: str) -> None:
     """Decompresses quantized layers, and converts weights to fp32, except `select_weights_kept_as_stored`."""
     decompress_layers(model, torch.bfloat16 if precision == "bf16" else torch.float32)
