@@ -322,4 +322,5 @@ class ExportConfig(BaseConfig):
     `training.early_stopping_patience`, else `last`."""
     dtype: ExportDtype = "auto"
     """Data type of the exported weights. `auto`: that of the base model, or the smallest wider one (fp16, fp32) if that
-    would keep less than 90 % of the training's change. fp32 for reward models."""
+    would keep less than 90 % of the training's change. fp32 for reward models. Single tensors that a 16-bit
+    base model stores in fp32, such as the biases of routers, always stay fp32."""

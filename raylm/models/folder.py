@@ -66,14 +66,16 @@ class ModelLocation:
     path: str
 
 
-def locate_model(path: str) -> ModelLocation:
+def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     """Resolves `model.path` without loading the model.
+
+    needs_weights: False also accepts a folder with only the configuration and the tokenizer.
 
     Raises ModelError if the path does not exist, or the folder has no configuration or no complete weights.
     """
     local = Path(path).expanduser()
     if local.is_dir():
-        _check_folder(local)
+        _check_folder(local, needs_weights=needs_weights)
         return ModelLocation("folder", str(local.resolve()))
     if local.is_file():
         if local.suffix != ".gguf":
@@ -87,9 +89,12 @@ def locate_model(path: str) -> ModelLocation:
     return ModelLocation("hub", path)
 
 
-def resolve_model_folder(path: str, revision: str | None = None) -> str:
-    """Returns a hub id unchanged, and otherwise a local folder with the model. Converts GGUF files."""
-    location = locate_model(path)
+def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
+    """Returns a hub id unchanged, and otherwise a local folder with the model. Converts GGUF files.
+
+    needs_weights: see `locate_model`.
+    """
+    location = locate_model(path, needs_weights=needs_weights)
     if location.kind != "gguf":
         return location.path
     target = get_user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
@@ -134,7 +139,7 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
 
-    if locate_model(path).kind != "hub":
+    if locate_model(path, needs_weights=False).kind != "hub":
         return revision
     config_file = try_to_load_from_cache(path, "config.json", revision=revision)
     return Path(config_file).parent.name if isinstance(config_file, str) else revision
@@ -143,7 +148,7 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit that a revision of a hub model names now, and downloads its configuration. Returns `revision`
     for other models, and if the download fails."""
-    if locate_model(path).kind != "hub":
+    if locate_model(path, needs_weights=False).kind != "hub":
         return revision
     fetch_model_files(["config.json"], path, revision)
     return find_downloaded_commit(path, revision)
@@ -245,7 +250,7 @@ def is_adapter(folder: str) -> bool:
     return (Path(folder) / "adapter_config.json").is_file()
 
 
-def _check_folder(folder: Path) -> None:
+def _check_folder(folder: Path, *, needs_weights: bool) -> None:
     if not (folder / "config.json").is_file() and not (folder / "adapter_config.json").is_file():
         export = next((name for name in _EXPORTS if (folder / name / "config.json").is_file()), None)
         remedy = ""
@@ -271,7 +276,8 @@ def _check_folder(folder: Path) -> None:
             "contains weights in pickle format only, which can run code when loaded.",
             "Convert them to safetensors first.",
         )
-    raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
+    if needs_weights:
+        raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
 
 
 def _refuse_pointers(files: Sequence[Path]) -> None:

@@ -5,7 +5,6 @@ In models/, `config` is raylm's configuration, such as a ModelConfig, and `hf_co
 
 import contextlib
 import io
-import json
 import os
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +22,7 @@ from raylm.models.generation_config import check_generation_config, repair_gener
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.vision import accepts_images
+from raylm.models.weight_files import find_main_dtype, find_weight_files, read_headers, restore_fp32_weights
 
 if TYPE_CHECKING:
     from transformers import (
@@ -38,7 +38,7 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
     """Returns the transformers configuration of a model. Raises ModelError."""
     from transformers import AutoConfig
 
-    folder = resolve_model_folder(config.path, config.revision)
+    folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
     if is_adapter(folder):
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
@@ -215,24 +215,18 @@ class _JoinedExperts(TorchFunctionMode):
         return flat.view(tensor.shape)
 
 
-def read_stored_dtype(config: ModelConfig) -> torch.dtype:
-    """Returns the data type of the weights in the first file of a model, or fp32 if there are several types."""
-    from safetensors import safe_open
-    from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME, cached_file
+def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dtype:
+    """Returns the data type of most bytes in the files of a model.
 
-    def find(name: str) -> str | None:
-        options = {"revision": config.revision, "_raise_exceptions_for_missing_entries": False}
-        return cached_file(resolve_model_folder(config.path, config.revision), name, **options)
-
-    index = find(SAFE_WEIGHTS_INDEX_NAME)
-    names = json.loads(Path(index).read_text())["weight_map"].values() if index else [SAFE_WEIGHTS_NAME]
-    path = find(next(iter(names)))
-    if path is None:
-        return torch.float32  # the error is reported when the model is loaded
-    with safe_open(path, framework="pt") as file:
-        dtypes = {file.get_slice(name).get_dtype() for name in file.offset_keys()}
-    dtypes -= {"I8", "I32", "I64", "F8_E4M3"}  # quantized weights keep their types
-    return {("BF16",): torch.bfloat16, ("F16",): torch.float16}.get(tuple(dtypes), torch.float32)
+    download: download the weights of a hub model. If this machine has no weights, returns the type that config.json
+        names, or fp32.
+    """
+    dtype = find_main_dtype(read_headers(find_weight_files(config, download=download)))
+    if dtype is not None:
+        return dtype
+    hf_config = load_model_config(config)
+    configured = hf_config.dtype or hf_config.get_text_config().dtype
+    return configured if isinstance(configured, torch.dtype) else torch.float32
 
 
 def select_attention(
@@ -306,7 +300,7 @@ def build_meta_model(
 def load_as_stored(config: ModelConfig, **options: Any) -> "PreTrainedModel":
     """Loads a causal language model on the CPU, in the data type of its files. options: further arguments of
     `from_pretrained`. Raises ModelError."""
-    return _load_language_model(config, load_model_config(config), dtype="auto", **options)
+    return _load_language_model(config, load_model_config(config), dtype=read_stored_dtype(config), **options)
 
 
 def _get_auto_class(hf_config: "PreTrainedConfig") -> "type[AutoModelForCausalLM | AutoModelForImageTextToText]":
@@ -372,7 +366,8 @@ def _from_pretrained(
     model_config: ModelConfig,
     **options: Any,
 ) -> "PreTrainedModel | tuple[PreTrainedModel, dict[str, Any]]":
-    """Calls `from_pretrained` without progress bars. With `output_loading_info=True`, also returns its report."""
+    """Calls `from_pretrained` without progress bars, and restores the weights that it has rounded. With
+    `output_loading_info=True`, also returns its report."""
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
     try:
@@ -391,6 +386,8 @@ def _from_pretrained(
             )
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
+    model = loaded[0] if options.get("output_loading_info") else loaded
+    restore_fp32_weights(model, read_headers(find_weight_files(model_config, download=False)))
     if is_compressed:
-        decompress_on_call(loaded[0] if options.get("output_loading_info") else loaded)
+        decompress_on_call(model)
     return loaded

@@ -76,7 +76,8 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
     if not use.scores:
-        check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
+        folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
+        check_generation_config(folder, config.revision, config.path)
     return model_config
 
 
@@ -113,7 +114,7 @@ def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
 
 def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
     """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
-    folder = resolve_model_folder(config.path, config.revision)
+    folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
     return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 

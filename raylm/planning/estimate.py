@@ -204,7 +204,8 @@ def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule,
     from raylm.models.precision import convert_weights
     from raylm.models.prepare import prepare_model
 
-    model = build_meta_model(config.model, scores=config.objective.spec.scores).to(read_stored_dtype(config.model))
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    model.to(read_stored_dtype(config.model, download=False))
     model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
     model.config.use_cache = False
     with torch.device("meta"):

@@ -172,7 +172,7 @@ class _MetaOperatorMode(TorchFunctionMode):
             return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
         if func is torch._grouped_mm:
             # It does not support fp32 on meta tensors. The product with one expert has the same shape.
-            return torch.matmul(args[0], args[1][0])
+            return torch.matmul(self._autocast(args[0]), self._autocast(args[1])[0])
         if func in _PRODUCTS and self._dtype != torch.float32:
             args = tuple(self._autocast(value) for value in args)
         if func is torch.nn.functional.scaled_dot_product_attention:

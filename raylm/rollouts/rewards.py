@@ -33,6 +33,7 @@ from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.errors import ConfigError, RaylmError, first_line
+from raylm.models.folder import locate_model
 from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, inspect_agent
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.run_dir import check_run_format
@@ -111,7 +112,9 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
         if source.is_function:
             load_function(source.path)
         else:
-            check_model_use(make_reward_model_use(source))
+            use = make_reward_model_use(source)
+            locate_model(use.config.path)  # check_model_use accepts a folder without weights
+            check_model_use(use)
     agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
     if needs_rewards and agent_info.lacks_reward and not config.rewards:
         problem = "has no method get_reward, and rollout.rewards is not set, so rollouts have no reward."

@@ -22,10 +22,10 @@ def check_run(config: TrainConfig) -> ResolvedRun:
 
 
 def check_planned_run(config: TrainConfig) -> ResolvedRun:
-    """Makes the checks of `check_run` for `raylm plan`: without a cluster, and with any results in the run
-    directory."""
+    """Makes the checks of `check_run` for `raylm plan`: without a cluster, with any results in the run directory, and
+    also for a model folder without weights."""
     check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
-    return check_before_start(resolve(config))
+    return check_before_start(resolve(config, needs_weights=False))
 
 
 def check_before_start(resolved: ResolvedRun) -> ResolvedRun:

@@ -25,6 +25,7 @@ from raylm.models.load import build_meta_model
 from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
+from raylm.models.weight_files import find_weight_files
 from raylm.utils.filesystem import get_scheme
 
 if TYPE_CHECKING:
@@ -45,7 +46,8 @@ def read_declared_end_ids(
     model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
 ) -> set[int]:
     """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
-    folder = fetch_model_files([GENERATION_FILE], resolve_model_folder(model.path, model.revision), model.revision)
+    location = resolve_model_folder(model.path, model.revision, needs_weights=False)
+    folder = fetch_model_files([GENERATION_FILE], location, model.revision)
     entries = (
         read_json(Path(folder) / GENERATION_FILE).get("eos_token_id"),
         getattr(model_config.get_text_config(), "eos_token_id", None),
@@ -81,8 +83,8 @@ def warn_about_untrained_end_tokens(
 ) -> None:
     """Warns if the output embedding of an end token has near copies, and the run does not train it.
 
-    Reads only embeddings of tokens that are not text. Downloads weights only if the model does not declare an end
-    token.
+    Reads only embeddings of tokens that are not text. Downloads no weights: if this machine has none, warns about
+    the end tokens that the model does not declare.
 
     files: the files of `data.train`.
     """
@@ -96,26 +98,47 @@ def warn_about_untrained_end_tokens(
         end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
-    unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), vocab_size)}.difference(end_ids)
-    neighbors = sorted((token for token in unused if token < vocab_size), key=lambda token: abs(token - end_ids[0]))
-    is_declared = read_declared_end_ids(config.model, model_config, tokenizer).issuperset(end_ids)
-    embeddings = read_output_embeddings(
-        config.model, model_config, end_ids + neighbors[:_MAX_NEIGHBORS], download=not is_declared
-    )
-    if embeddings is None:
-        return
-    untrained = [token for index, token in enumerate(end_ids) if _has_copy(embeddings, index)]
+    weight_files = find_weight_files(config.model, download=False)
+    if weight_files:
+        untrained = _select_untrained_tokens(weight_files, model_config, tokenizer, end_ids)
+        finding = "has not learned"
+        evidence = "other tokens have almost the same output embedding"
+    else:
+        declared = read_declared_end_ids(config.model, model_config, tokenizer)
+        untrained = [token for token in end_ids if token not in declared]
+        finding = "has probably not learned"
+        evidence = (
+            "its configuration names other end tokens, and its weights are not here to check the output embedding"
+        )
     if not untrained:
         return
     frozen = _select_frozen_tokens(config, model_config, untrained)
     if frozen:
         logger.warning(
-            "%s has not learned %s, with which the template ends completions: other tokens have almost the same output "
-            "embedding. This run does not train that embedding, so many completions will not end. %s",
+            "%s %s %s, with which the template ends completions: %s. This run does not train that embedding, so many "
+            "completions will not end. %s",
             config.model.path,
+            finding,
             " and ".join(tokenizer.convert_ids_to_tokens(frozen)),
+            evidence,
             _describe_remedy(config, frozen, tokenizer.eos_token_id),
         )
+
+
+def _select_untrained_tokens(
+    weight_files: Sequence[Path],
+    model_config: "PretrainedConfig",
+    tokenizer: "PreTrainedTokenizerBase",
+    end_ids: list[int],
+) -> list[int]:
+    """Returns the end tokens whose output embeddings have near copies."""
+    vocab_size = model_config.get_text_config().vocab_size
+    unused = {*tokenizer.added_tokens_decoder, *range(len(tokenizer), vocab_size)}.difference(end_ids)
+    neighbors = sorted((token for token in unused if token < vocab_size), key=lambda token: abs(token - end_ids[0]))
+    embeddings = read_output_embeddings(weight_files, model_config, end_ids + neighbors[:_MAX_NEIGHBORS])
+    if embeddings is None:
+        return []
+    return [token for index, token in enumerate(end_ids) if _has_copy(embeddings, index)]
 
 
 def _select_ends_in_data(

@@ -60,10 +60,11 @@ class ResolvedRun:
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
 
-def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
+def resolve(config: TrainConfig, *, now: datetime | None = None, needs_weights: bool = True) -> ResolvedRun:
     """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
 
     now: a new run uses the chats that a server has recorded until this time. Default: the current time.
+    needs_weights: False accepts model folders without weights, for `raylm plan`.
     """
     max_time_s = config.training.max_time_s
     deadline = None if max_time_s is None else time.time() + max_time_s
@@ -76,7 +77,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)
-    locate_model(config.model.path)
+    for path in filter(None, (config.model.path, config.objective.teacher)):
+        locate_model(path, needs_weights=needs_weights)
     if not config.objective.is_online:
         for files in (train_files, eval_files):
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
@@ -84,7 +86,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
 
     config = _pin_commits(config)
     model = config.model
-    tokenizer = TokenizerSource(resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code)
+    folder = resolve_model_folder(model.path, needs_weights=needs_weights)
+    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
 
 

@@ -15,12 +15,12 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
-from raylm.models.export.shards import list_weight_files
 from raylm.models.folder import read_json
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.models.gguf_tokenizer import write_gguf_tokenizer
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
+from raylm.models.weight_files import list_weight_files
 from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:

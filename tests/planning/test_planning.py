@@ -27,12 +27,14 @@ from raylm.planning.estimate import Plan
 from raylm.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.planning.optimizer_state import estimate_state_bytes
 from raylm.planning.report import _format_parts, _format_totals, format_plan
+from raylm.training.checks import check_run
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver
 from tests.conftest import PAIRS
+from tests.gentle import build_bf16_model
 from tests.tiny import build_tiny_model, build_tokenizer
-from tests.training.support import load_module
+from tests.training.support import load_module, make_config
 
 CPU = torch.device("cpu")
 SIZES = {"hidden_size": 128, "intermediate_size": 320, "max_position_embeddings": 512, "num_hidden_layers": 3}
@@ -126,6 +128,21 @@ def test_models_with_experts_are_planned(make_plan: Any, tmp_path: Path) -> None
     assert row.weights + row.gradients + row.optimizer == pytest.approx(held, rel=0.005)
     assert row.peak - row.weights == pytest.approx(highest, rel=0.1)
     assert plan.flops_per_token < 6 * plan.parameters / 3
+
+
+def test_a_folder_without_weights_is_planned_but_not_trained(
+    make_plan: Any, write_dataset: Any, tmp_path: Path
+) -> None:
+    folder = build_bf16_model(tmp_path / "model")
+    settings = ["training.method=lora", "training.precision=bf16", f"model.path={folder}"]
+    settings += ["objective.name=distill", f"objective.teacher={folder}"]
+    expected = make_plan(*settings).chosen
+    (folder / "model.safetensors").unlink()
+    assert make_plan(*settings).chosen == expected
+    other = build_bf16_model(tmp_path / "other")
+    for setting in (f"model.path={other}", f"objective.teacher={other}"):
+        with pytest.raises(ModelError, match="model: has no weights"):
+            check_run(make_config(folder, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings, setting))
 
 
 def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:

@@ -9,12 +9,15 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
+from transformers.utils import hub
 
+import raylm
 from raylm.config.data import DataConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError, ModelError
+from raylm.models.load import read_stored_dtype
 from raylm.training.checks import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model, build_tokenizer
@@ -71,6 +74,34 @@ def test_an_end_token_that_cannot_be_learned_is_reported(
 ) -> None:
     warnings = check(build_base_model(tmp_path / "base", tied=tied), *settings)
     assert ("has not learned <|im_end|>" in warnings) is warns
+
+
+def test_no_weights_of_a_hub_model_are_downloaded(
+    check: Check, write_dataset: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cache of the hub has the other files, so the end tokens are judged by the configuration."""
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    commit = "a" * 40
+    (build_base_model(tmp_path / "models--team--base/snapshots" / commit) / "model.safetensors").unlink()
+    requested: list[str] = []
+    cached_files = hub.cached_files
+
+    def record(**options: Any) -> Any:
+        if not options.get("local_files_only"):
+            requested.extend(options["filenames"])
+        return cached_files(**options)
+
+    monkeypatch.setattr(hub, "cached_files", record)
+    model = Path("team/base")
+    settings = (*LORA, f"model.revision={commit}")
+    assert "has probably not learned <|im_end|>" in check(model, *settings)
+    assert check(model, *settings, "data.template=deepseek") == ""
+    config = make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings)
+    raylm.plan(config, tokens_per_second=1)
+    assert "model.safetensors" not in requested
+    read_stored_dtype(config.model)  # as a worker does
+    assert "model.safetensors" in requested
 
 
 def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ from raylm.models.folder import write_model_folder
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import read_peft_config
 from raylm.models.vision import accepts_images
+from raylm.models.weight_files import get_fp32_names
 from raylm.utils.dtypes import DTYPES
 from raylm.utils.formatting import format_percent
 
@@ -202,7 +204,12 @@ def warn_if_unreadable(name: str | Path) -> Iterator[None]:
 
 def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
     """Returns `Probe.dtype_ratios`, from the weights. dtype: the type that the base or the user selects."""
-    casts = [lambda _, weight: weight.bfloat16(), lambda _, weight: weight.half()]
+    fp32_names = get_fp32_names(trained.model)
+
+    def cast(stored_dtype: torch.dtype, name: str, weight: Tensor) -> Tensor:
+        return weight if name in fp32_names else weight.to(stored_dtype)
+
+    casts = [partial(cast, torch.bfloat16), partial(cast, torch.float16)]
     fractions = measure_weight_fractions(trained.base, trained.weights(), casts)
     if fractions is None:
         return {}

@@ -16,7 +16,7 @@ from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.folder import write_model_folder
 from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
-from raylm.models.load import load_model_config, read_stored_dtype
+from raylm.models.load import read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
 
@@ -101,8 +101,7 @@ def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False
         return DTYPES[name]
     if scores:  # rounding to bf16 would change scores noticeably
         return torch.float32
-    configured = load_model_config(config).dtype  # GPT-2 and other old models have none
-    return configured if isinstance(configured, torch.dtype) else read_stored_dtype(config)
+    return read_stored_dtype(config)
 
 
 def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:

@@ -10,58 +10,19 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
-from raylm.models.folder import hide_progress_bars, read_json
+from raylm.models.folder import hide_progress_bars
 from raylm.models.structure import get_decoder_blocks, unwrap_model
+from raylm.models.weight_files import get_fp32_names
 
 if TYPE_CHECKING:
     from peft import PeftModel
     from peft.tuners.tuners_utils import BaseTunerLayer
-    from transformers import PreTrainedModel
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 MIN_SHARD_BYTES = 50 * 2**20
 MAX_SHARD_BYTES = 5 * 2**30
 NUM_SHARDS = 20
 """Number of files of a model, if their size is within the limits."""
-
-
-def list_weight_files(folder: Path) -> list[Path]:
-    """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
-    if (folder / "model.safetensors").is_file():
-        return [folder / "model.safetensors"]
-    names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
-    return [folder / name for name in sorted(set(names))]
-
-
-def read_stored_shapes(folder: Path) -> dict[str, list[int]]:
-    """Returns the shape of each tensor of a model folder, by its name in the files."""
-    from safetensors import safe_open
-
-    shapes: dict[str, list[int]] = {}
-    for path in list_weight_files(folder):
-        with safe_open(path, framework="pt") as file:
-            shapes |= {key: file.get_slice(key).get_shape() for key in file.offset_keys()}
-    return shapes
-
-
-def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, str]:
-    """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
-
-    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or fused.
-    """
-    from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
-
-    conversions = model._weight_conversions or []
-    renamings = [conversion for conversion in conversions if isinstance(conversion, WeightRenaming)]
-    converters = [conversion for conversion in conversions if isinstance(conversion, WeightConverter)]
-    weights = model.state_dict()
-    keys_by_name = {}
-    for key in keys:
-        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, weights)
-        if name in weights and converter is None:
-            keys_by_name[name] = key
-        elif key in weights and name not in weights:
-            keys_by_name[key] = key
-    return keys_by_name
 
 
 def write_model(
@@ -76,9 +37,17 @@ def write_model(
     # Before the weights, because it deletes all files of weights that it does not write itself.
     with hide_progress_bars():
         unwrapped.save_pretrained(folder, state_dict={})
-    unwrapped.config.dtype = dtype  # save_pretrained has written the data type of the weights in memory
+    _set_config_dtype(unwrapped.config, dtype)  # save_pretrained has written the data type of the weights in memory
     unwrapped.config.save_pretrained(folder)
     write_shards(convert_to_stored_tensors(model, weights, dtype), folder, num_bytes=size)
+
+
+def _set_config_dtype(hf_config: "PreTrainedConfig", dtype: torch.dtype) -> None:
+    """Also sets it in parts such as `text_config`, which classes for text only read."""
+    hf_config.dtype = dtype
+    for name in hf_config.sub_configs:
+        if (part := getattr(hf_config, name, None)) is not None:
+            _set_config_dtype(part, dtype)
 
 
 def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_bytes: int) -> None:
@@ -124,7 +93,8 @@ def _group_into_shards(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Ite
 def convert_to_stored_tensors(
     model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
 ) -> Iterator[tuple[str, Tensor]]:
-    """Converts weights to the names and shapes in the files of the model, and to `dtype`.
+    """Converts weights to the names and shapes in the files of the model, and to `dtype`. Those of `get_fp32_names` are
+    converted to fp32.
 
     transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
     weights: with the names of the modules, and the weights of a block in sequence. Raises ModelError if a weight
@@ -135,6 +105,7 @@ def convert_to_stored_tensors(
     unwrapped = unwrap_model(model)
     blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
+    fp32_names = get_fp32_names(unwrapped)
     block_weights: dict[str, Tensor] = {}
     current_block = ""
     for name, tensor in weights:
@@ -145,7 +116,8 @@ def convert_to_stored_tensors(
             yield from revert_weight_conversion(unwrapped, block_weights).items()
             block_weights = {}
         current_block = block
-        block_weights[name] = tensor.detach().to(dtype) if tensor.is_floating_point() else tensor
+        stored_dtype = torch.float32 if name in fp32_names else dtype
+        block_weights[name] = tensor.detach().to(stored_dtype) if tensor.is_floating_point() else tensor
         # The extreme values show it 20 times faster than torch.isfinite(...).all().
         if block_weights[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(block_weights[name]))):
             raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")

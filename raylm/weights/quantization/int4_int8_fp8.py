@@ -17,10 +17,10 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
-from raylm.models.export.shards import map_weights_to_keys, read_stored_shapes
 from raylm.models.quantized_layers import COMPRESSED_TENSORS
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.models.vision import get_vision_modules
+from raylm.models.weight_files import list_weight_files, map_weights_to_keys, read_headers
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -83,7 +83,7 @@ def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> Quantizati
     Raises ModelError if the model has layers that are not supported, or if a weight is not one tensor of the files.
     """
     layers = _find_linear_layers(model)
-    shapes = read_stored_shapes(folder)
+    shapes = {key: tensor.shape for key, tensor in read_headers(list_weight_files(folder)).items()}
     keys = map_weights_to_keys(model, shapes)
     head = get_untied_embeddings(model)[1]  # the files of an embedding model have none
     required = {layer.weight for layer in (*layers.values(), head) if layer is not None}

@@ -30,7 +30,7 @@ from raylm.errors import ConfigError, DataError, ModelError
 from raylm.evaluation.folder_loss import FolderLoss, measure_loss
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.save import check_output_folder
-from raylm.models.export.shards import list_weight_files, write_shards
+from raylm.models.export.shards import write_shards
 from raylm.models.folder import (
     has_score_head,
     list_code_files,
@@ -43,6 +43,7 @@ from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import check_not_quantized, load_for_sharding
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
+from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.urls import hide_secrets

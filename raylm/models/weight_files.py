@@ -1,0 +1,197 @@
+"""Reads the names, shapes and data types of the tensors in a model's safetensors files.
+
+Published models often store a few sensitive tensors in fp32 and all others in bf16: the biases of routers, `A_log` of
+linear attention, norms. transformers rounds most of them when it loads the model in bf16, which changes, for example,
+the experts of many tokens. So they are read again after loading, and exports keep them in fp32.
+"""
+
+import copy
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from raylm.config.shared import ModelConfig
+from raylm.models.folder import read_json, resolve_model_folder
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+_FLOAT_DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
+_FP32_NAMES = "raylm_fp32_names"
+"""Attribute of a loaded model with the result of `get_fp32_names`."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTensor:
+    """A tensor in a file. key: its name there. dtype: None for integers and quantized values."""
+
+    file: Path
+    key: str
+    shape: list[int]
+    dtype: torch.dtype | None
+
+    def read(self) -> Tensor:
+        """Returns the memory-mapped values."""
+        from safetensors import safe_open
+
+        with safe_open(self.file, framework="pt") as file:
+            return file.get_tensor(self.key)
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """A key in the files that a weight is made of. pattern: of transformers' converter, which fuses or splits tensors;
+    None if the tensor is only renamed."""
+
+    key: str
+    pattern: str | None
+
+
+def list_weight_files(folder: Path) -> list[Path]:
+    """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
+    if (folder / "model.safetensors").is_file():
+        return [folder / "model.safetensors"]
+    names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
+    return [folder / name for name in sorted(set(names))]
+
+
+def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
+    """Returns the files with the weights of a folder or hub model, or no files unless this machine has all of them.
+
+    download: download those of a hub model. If that fails, transformers reports the reason when it loads the model.
+    """
+    from transformers.utils.hub import cached_file, cached_files
+
+    location = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    folder = Path(location)
+    if not folder.is_dir():
+        options = {
+            "revision": config.revision,
+            "local_files_only": not download,
+            "_raise_exceptions_for_missing_entries": False,
+        }
+        try:
+            candidates = ("model.safetensors", "model.safetensors.index.json")
+            first = next(filter(None, (cached_file(location, name, **options) for name in candidates)), None)
+            if first is None:
+                return []
+            folder = Path(first).parent
+            if download:
+                names = [str(file.relative_to(folder)) for file in list_weight_files(folder)]
+                cached_files(location, names, **options)
+        except OSError:
+            return []
+    files = list_weight_files(folder)
+    return files if all(file.is_file() for file in files) else []
+
+
+def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
+    """Returns the tensors of safetensors files by their keys. Reads no values."""
+    from safetensors import safe_open
+
+    tensors = {}
+    for path in files:
+        with safe_open(path, framework="pt") as file:
+            for key in file.offset_keys():
+                header = file.get_slice(key)
+                tensors[key] = StoredTensor(path, key, header.get_shape(), _FLOAT_DTYPES.get(header.get_dtype()))
+    return tensors
+
+
+def find_main_dtype(tensors: Mapping[str, StoredTensor]) -> torch.dtype | None:
+    """Returns the data type of most bytes, without those of quantized weights. None if there are no others."""
+    num_bytes: Counter[torch.dtype] = Counter()
+    for tensor in tensors.values():
+        if tensor.dtype is not None:
+            num_bytes[tensor.dtype] += math.prod(tensor.shape) * tensor.dtype.itemsize
+    return max(num_bytes, key=num_bytes.__getitem__, default=None)
+
+
+def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, str]:
+    """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
+
+    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or fused.
+    """
+    sources = _map_weights_to_sources(model, keys)
+    return {name: parts[0].key for name, parts in sources.items() if parts[0].pattern is None}
+
+
+def restore_fp32_weights(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
+    """Gives the weights of `get_fp32_names` the values of the files, in fp32, and records their names in the model.
+
+    model: as transformers has loaded it from `tensors`.
+    """
+    exact_keys = _select_exact_keys(model, tensors)
+    if not exact_keys:
+        return
+    weights = model.state_dict(keep_vars=True)
+    is_quantized = bool(getattr(model.config, "quantization_config", None))
+    names = set()
+    for name, sources in _map_weights_to_sources(model, tensors).items():
+        if not weights[name].is_floating_point() or exact_keys.isdisjoint(source.key for source in sources):
+            continue
+        if is_quantized and sources[0].pattern is not None:  # its converters build weights from values and scales
+            continue
+        for target, values in _read_in_fp32(model, name, sources, tensors).items():
+            names.add(target)
+            if weights[target].dtype != torch.float32:
+                weights[target].data = values.to(weights[target].device)
+    setattr(model, _FP32_NAMES, frozenset(names))
+
+
+def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
+    """Returns the names of the weights and buffers of a loaded model that must never be rounded to 16 bits.
+
+    Their files store them in another type than the 16-bit type of most weights, or they are fp32 and transformers keeps
+    them so in each model of the family.
+    """
+    return getattr(model, _FP32_NAMES, frozenset())
+
+
+def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:
+    """Returns the keys in the files of the weights of `get_fp32_names`."""
+    main_dtype = find_main_dtype(tensors)
+    if main_dtype != torch.float32:
+        return {key for key, tensor in tensors.items() if tensor.dtype not in (main_dtype, None)}
+    parts = model._keep_in_fp32_modules_strict or ()
+    return {key for key, tensor in tensors.items() if tensor.dtype == main_dtype and any(part in key for part in parts)}
+
+
+def _map_weights_to_sources(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, list[_Source]]:
+    """Returns the sources of each weight, in the order in which transformers joins them. Those of a tensor that is
+    split are listed under its first part."""
+    from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
+
+    conversions = model._weight_conversions or []
+    renamings = [conversion for conversion in conversions if isinstance(conversion, WeightRenaming)]
+    converters = [conversion for conversion in conversions if isinstance(conversion, WeightConverter)]
+    weights = model.state_dict()
+    sources = defaultdict(list)
+    for key in sorted(keys, key=dot_natural_key):
+        name, pattern = rename_source_key(key, renamings, converters, model.base_model_prefix, weights)
+        if name in weights:
+            sources[name].append(_Source(key, pattern))
+        elif key in weights:
+            sources[key].append(_Source(key, None))
+    return sources
+
+
+def _read_in_fp32(
+    model: "PreTrainedModel", name: str, sources: Sequence[_Source], tensors: Mapping[str, StoredTensor]
+) -> dict[str, Tensor]:
+    """Returns a weight by its name, and the other parts if transformers splits its source."""
+    first = sources[0]
+    if first.pattern is None:
+        return {name: tensors[first.key].read().float()}
+    conversions = model._weight_conversions
+    converter = copy.deepcopy(next(entry for entry in conversions if first.pattern in entry.source_patterns))
+    for source in sources:
+        converter.add_tensor(name, source.key, source.pattern, tensors[source.key].read().float())
+    converted = converter.convert(name, model=model, config=model.config)
+    return {target: values[0] if isinstance(values, list) else values for target, values in converted.items()}

@@ -1,0 +1,59 @@
+"""Products of experts follow autocast."""
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch.overrides import TorchFunctionMode
+
+from raylm.models.precision import select_autocast_matrices
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.utils.device import autocast
+from tests.models.test_families import BATCH, CPU, FAMILIES, _model
+
+
+class GroupedProducts(TorchFunctionMode):
+    """Records the data types of the factors of grouped products."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.dtypes: set[torch.dtype] = set()
+
+    def __torch_function__(self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function is torch._grouped_mm:
+            self.dtypes |= {factor.dtype for factor in args[:2]}
+        return function(*args, **(kwargs or {}))
+
+
+@pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp32", torch.float32)])
+def test_trained_experts_are_multiplied_in_the_type_of_the_step(precision: str, dtype: torch.dtype) -> None:
+    module = LossModule(_model("qwen3_moe", FAMILIES["qwen3_moe"].settings))
+    with autocast(precision, CPU), GroupedProducts() as products:
+        loss = module(BATCH)[0]
+    loss.backward()
+    assert products.dtypes == {dtype}
+    assert all(weight.grad.any() for name, weight in module.named_parameters() if ".experts." in name)
+
+
+@pytest.mark.parametrize(
+    ("family", "dtype"), [("qwen3_moe", torch.float16), ("gpt_oss", torch.bfloat16), ("qwen3_next", torch.bfloat16)]
+)
+def test_matrices_in_16_bits_give_the_bits_of_fp32_ones(family: str, dtype: torch.dtype) -> None:
+    """Matrices in bf16 are rounded copies. Those in fp16 are as in the files of a model: they have the same values."""
+    full = _model(family, FAMILIES[family].settings)
+    if dtype == torch.float16:
+        full.half().float()
+    stored = copy.deepcopy(full)
+    matrices = select_autocast_matrices(get_decoder_blocks(stored))
+    assert {matrix.ndim for matrix in matrices} == {2, 3}
+    for matrix in matrices:
+        matrix.requires_grad_(False).data = matrix.data.to(dtype)
+    results = []
+    for model in (full, stored):
+        with autocast("bf16", CPU):
+            loss = LossModule(model)(BATCH)[0]
+        results.append([loss, *torch.autograd.grad(loss, model.get_input_embeddings().weight)])
+    assert all(map(torch.equal, *results))
