@@ -310,6 +310,13 @@ class TrainConfig(BaseConfig):
         """Whether each rank holds only a shard of the weights: with FSDP and ZeRO stage 3."""
         return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed_or_default.stage == 3)
 
+    def parks_blocks(self, precision: str) -> bool:
+        """Returns whether LISA keeps frozen blocks in the data type of a step (training/strategies/parking.py).
+
+        DeepSpeed's flat buffers cannot change their data type.
+        """
+        return self.training.method == "lisa" and self.strategy != "deepspeed" and precision != "fp32"
+
     @property
     def strategy(self) -> str:
         """Strategy with `auto` resolved. DeepSpeed stage 0 shards nothing, so it runs as `ddp`."""

@@ -60,15 +60,16 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
     """Adds the LoRA adapters and the objective of a run to the result of `load_weights`. precision: precision of a
     step.
 
-    If the strategy shards weights, the model stays on the CPU, and most weights are memory-mapped files. The strategy
-    then moves one part after the other to the device, quantizes it for QLoRA, and shards it. Raises ModelError.
+    If the strategy shards weights or parks blocks, the model stays on the CPU, and most weights are memory-mapped
+    files. `build_strategy` then moves one part after the other to the device, and quantizes, shards or parks it.
+    Raises ModelError.
     """
     model = prepare_model(model, config)
     if config.method.quantized:
         is_new_adapter = config.lora_or_default.adapter is None
         replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new_adapter)
     module = LossModule(model, make_objective(config), neftune_alpha=config.loss.neftune_alpha)
-    if not config.shards_weights:
+    if not (config.shards_weights or config.parks_blocks(precision)):
         quantize_weights(model, device)
         convert_weights(model.to(device), precision)
     return module

@@ -9,6 +9,9 @@ from torch.autograd.function import FunctionCtx
 from raylm.data.schema import IGNORE_INDEX
 from raylm.models.structure import OutputLayer
 
+PRODUCT_ELEMENTS = 2**24
+"""Maximum size of a 16-bit product that is added to the fp32 gradient of the output layer."""
+
 
 def next_token_loss(
     hidden: Tensor,
@@ -123,6 +126,8 @@ class _FusedCrossEntropy(torch.autograd.Function):
                 grad_logits -= smoothing / grad_logits.shape[1]
             grad_logits.scatter_add_(1, target, grad_logits.new_full((1, 1), smoothing - 1.0).expand(len(target), 1))
             gradients.add(start, grad_logits, slope)
+            del log_probs, grad_logits, slope
+        del head
         ctx.grads = gradients.finish(hidden.dtype, weight.dtype)
         return loss
 
@@ -198,20 +203,23 @@ class _LogProbs(torch.autograd.Function):
 
 
 class OutputGradients:
-    """The gradients of hidden states, weight and bias of the output layer, summed over chunks of positions."""
+    """The gradients of hidden states, weight and bias of the output layer, summed over chunks of positions.
+
+    `finish` adds the last chunk to the gradient of the weight. So for a single chunk, that
+    gradient is allocated after the caller has released the logits and the converted weight.
+    """
 
     def __init__(self, needs_grad: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
         """needs_grad: whether each of the three is needed.
         states, weight: in the data type of the matrix products.
         """
         self._states = states
-        self._weight = weight
+        self._weight: Tensor | None = weight
+        self._weight_shape = weight.shape
+        self._needs_grad_weight = needs_grad[1]
+        self._last_grad_logits: Tensor | None = None
         self._grad_states = torch.empty_like(states) if needs_grad[0] else None
-        self._grad_weight = None
-        if needs_grad[1] and states.dtype == torch.float32 and len(states):
-            self._grad_weight = torch.empty_like(weight, dtype=torch.float32)  # the first chunk overwrites it
-        elif needs_grad[1]:
-            self._grad_weight = torch.zeros_like(weight, dtype=torch.float32)
+        self._grad_weight: Tensor | None = None
         self._grad_bias = None
         if needs_grad[2] and bias is not None:
             self._grad_bias = torch.zeros_like(bias, dtype=torch.float32)
@@ -231,14 +239,33 @@ class OutputGradients:
         grad_logits = grad_logits.to(self._states.dtype)
         if self._grad_states is not None:
             torch.mm(grad_logits, self._weight, out=self._grad_states[part])
-        if self._grad_weight is not None:
-            if grad_logits.dtype == torch.float32:  # beta=0 ignores the previous content
-                self._grad_weight.addmm_(grad_logits.t(), self._states[part], beta=float(start > 0))
+        if not self._needs_grad_weight:
+            return
+        if part.stop < len(self._states):
+            self._add_to_weight(grad_logits, self._states[part])
+        else:
+            self._last_grad_logits = grad_logits
+
+    def _add_to_weight(self, grad_logits: Tensor, states: Tensor) -> None:
+        if states.dtype == torch.float32:
+            if self._grad_weight is None:
+                self._grad_weight = grad_logits.t() @ states
             else:
-                self._grad_weight += grad_logits.t() @ self._states[part]
+                self._grad_weight.addmm_(grad_logits.t(), states)
+            return
+        if self._grad_weight is None:
+            self._grad_weight = states.new_zeros(self._weight_shape, dtype=torch.float32)
+        num_rows = PRODUCT_ELEMENTS // states.shape[1]
+        for rows, columns in zip(self._grad_weight.split(num_rows), grad_logits.split(num_rows, dim=1), strict=True):
+            rows.add_(columns.t() @ states)
 
     def finish(self, states_dtype: torch.dtype, weight_dtype: torch.dtype) -> tuple[Tensor | None, ...]:
         """Returns the gradients of hidden states, weight and bias; None for those that are not needed."""
+        self._weight = None
+        if self._last_grad_logits is not None:
+            self._add_to_weight(self._last_grad_logits, self._states[-len(self._last_grad_logits) :])
+        elif self._needs_grad_weight:  # no position has a label
+            self._grad_weight = self._states.new_zeros(self._weight_shape, dtype=torch.float32)
         grad_states = None if self._grad_states is None else self._grad_states.to(states_dtype)
         grad_weight = None if self._grad_weight is None else self._grad_weight.to(weight_dtype)
         return grad_states, grad_weight, self._grad_bias

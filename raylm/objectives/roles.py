@@ -52,7 +52,7 @@ class ModelUse:
     shares_prompts: bool = False
     """Whether sequences have common prompts, which are computed once if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
-    """For weights that are sharded or quantized after loading: see `rows` of `load_for_sharding`."""
+    """For weights that are sharded, quantized or parked after loading: see `rows` of `load_for_sharding`."""
 
 
 def make_policy_use(config: TrainConfig) -> ModelUse:
@@ -60,6 +60,9 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
     # Pairs and rollouts share a micro-batch, also without data.packing.
     has_groups = config.objective.spec.row_kind != SUPERVISED
     always_packs = has_groups or config.evaluation is not None
+    is_placed_in_parts = (
+        config.shards_weights or config.method.quantized or config.parks_blocks(config.training.precision)
+    )
     use = ModelUse(
         POLICY,
         config.model,
@@ -68,7 +71,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         scores=config.objective.spec.scores,
         packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,
-        kept_rows=_make_row_selector(config) if config.shards_weights or config.method.quantized else None,
+        kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )
     if has_groups:
         return use

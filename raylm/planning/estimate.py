@@ -13,14 +13,16 @@ from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
+from raylm.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
-from raylm.training.callbacks.lisa import Lisa
 from raylm.training.checks import check_device
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
+ASSUMED_GPU_FLOPS = 312e12
+"""Peak FLOP/s of an A100 in bf16, for plans that are made for GPUs on a machine without one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,8 @@ def plan_training(
 ) -> Plan:
     """Returns the plan of a run on machines with this machine's kind of device.
 
+    With `cluster.use_gpu=true` and `memory_gib`, the plan is for GPUs, even if this machine has none.
+
     tokens_per_second: measured throughput of all ranks. Default: `utilization` (MFU) of the peak of matrix products,
     which is measured here: per GPU, or on all cores together.
     memory_gib: memory per rank. Default: that of the GPU, or an equal part of this machine's memory.
@@ -101,10 +105,14 @@ def plan_training(
             f"{config.objective.name} cannot be planned, because the length of completions is unknown.",
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
-    device = _choose_device(config)
+    device = _choose_device(config, memory_gib)
     on_gpu = device.type == "cuda"
+    is_gpu_assumed = on_gpu and not torch.cuda.is_available()
     check_device(config, on_gpu=on_gpu)
-    precision = resolve_precision(config.training.precision, device)
+    if is_gpu_assumed and config.training.precision == "auto":
+        precision = "bf16"
+    else:
+        precision = resolve_precision(config.training.precision, device)
     data = estimate_dataset(config.data.train, config.data, source, seed=config.run.seed, where="data.train")
     data.report.check_kind("data.train", config.objective)
     if config.data.eval:
@@ -124,11 +132,13 @@ def plan_training(
     rate = tokens_per_second
     rate_source = "given"
     if rate is None:
-        peak = measure_peak_flops(precision, device)
+        peak = ASSUMED_GPU_FLOPS if is_gpu_assumed else measure_peak_flops(precision, device)
         if on_gpu:
             peak *= workers
         rate = utilization * peak / flops
         rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
+        if is_gpu_assumed:
+            rate_source += ", assuming A100 GPUs"
     limit, limit_source = _find_memory_limit(device, workers, memory_gib)
     micro_batch_tokens = (
         config.training.micro_batch_size * config.packed_length // config.training.sequence_parallel_size
@@ -147,7 +157,7 @@ def plan_training(
     chosen = next(estimate for estimate in memory if estimate.chosen)
     rank_bytes = PROCESS_BYTES + chosen.host
     if on_gpu:
-        node_workers = min(workers, torch.cuda.device_count())
+        node_workers = min(workers, torch.cuda.device_count() or workers)
     else:
         node_workers = workers
         rank_bytes += chosen.peak
@@ -191,13 +201,16 @@ def _check_options(tokens_per_second: float | None, utilization: float, memory_g
         raise ConfigError("utilization", f"{utilization} is not between 0 and 1.")
 
 
-def _choose_device(config: TrainConfig) -> torch.device:
-    gpu = torch.cuda.is_available() and config.cluster.use_gpu is not False
+def _choose_device(config: TrainConfig, memory_gib: float | None) -> torch.device:
+    if torch.cuda.is_available():
+        gpu = config.cluster.use_gpu is not False
+    else:
+        gpu = config.cluster.use_gpu is True and memory_gib is not None
     return torch.device("cuda", 0) if gpu else torch.device("cpu")
 
 
 def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
-    """Returns the module of the first training step on the meta device, and the number of parameters that the run
+    """Returns the module of a training step on the meta device, and the number of parameters that the run
     trains."""
     from raylm.models.attention.packed import resolve_attention
     from raylm.models.load import build_meta_model, read_stored_dtype
@@ -212,10 +225,8 @@ def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule,
     convert_weights(module.model, precision)
     trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
-        active = lisa.select_parameters(0)
-        for name, parameter in module.named_trainable_parameters():
-            parameter.requires_grad_(name in active)
+        freeze_inactive_blocks(module, config.lisa_or_default.num_active_layers)
+        convert_parked_matrices(module, config, precision)
     return module, trainable
 
 

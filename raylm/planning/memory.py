@@ -24,6 +24,7 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
+from raylm.planning.lisa import convert_parked_matrices, count_parked_bytes
 from raylm.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
 from raylm.planning.trace import TracedMemory, trace_micro_batch
 
@@ -58,7 +59,7 @@ class Memory:
     communication: gathered weights and buffers.
     loading: maximum while the model loads.
     peak: maximum on the device at any time.
-    host: offloaded tensors, and the copy for writing a checkpoint.
+    host: offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
     exporting: additional host memory of rank 0 while it exports the model.
     """
 
@@ -126,7 +127,6 @@ def estimate_memory_by_strategy(
     hidden_size = module.model.config.get_text_config().hidden_size
     zero_settings = build_deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
 
-    @cache
     def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         return trace_micro_batch(
             module,
@@ -147,13 +147,17 @@ def estimate_memory_by_strategy(
         and supports_strategy(config.optimizer.name, strategy)
     ]
     variants = {format_strategy(variant): variant for variant in configs} | {format_strategy(config): config}
+    traces = {parks: cache(trace) for parks in (False, True)}
     estimates = []
     for variant in variants.values():
+        convert_parked_matrices(module, variant, precision)
+        cached = traces[variant.parks_blocks(precision)]
         memory = _estimate_memory(
-            variant, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=variant is config
+            variant, module, blocks, cached, zero_settings, precision=precision, on_gpu=on_gpu, chosen=variant is config
         )
         needed_bytes = memory.peak if on_gpu else memory.peak + memory.host
         estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
+    convert_parked_matrices(module, config, precision)
     return tuple(estimates)
 
 
@@ -215,6 +219,7 @@ def _estimate_memory(
     device_gradients = 0 if offloads_state else gradients
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
+    host += count_parked_bytes(module, config, precision) // shards
     if config.checkpoint.asynchronous:
         full_state = estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
         host += (_count_bytes(trained) + full_state) // shards
@@ -224,6 +229,7 @@ def _estimate_memory(
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
+    keeps_copies &= not config.parks_blocks(precision)  # as in training/step.py
     if keeps_copies and config.training.gradient_checkpointing:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):

@@ -21,6 +21,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+from raylm.utils.dtypes import DTYPES
 
 T = TypeVar("T")
 
@@ -69,7 +70,7 @@ def trace_micro_batch(
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
         no copies of them.
     """
-    dtype = torch.bfloat16 if precision == "bf16" else torch.float32
+    dtype = DTYPES[precision]
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)

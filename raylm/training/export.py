@@ -110,11 +110,11 @@ def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None =
 
 def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
     """Exports the checkpoint that `export.which` selects. Called on rank 0. Uses the weights in memory if they are the
-    same and not sharded."""
+    same, and neither sharded nor parked."""
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     assert newest is not None, "a run ends with a checkpoint"
     checkpoint = _select_checkpoint(job.config, job.run, newest)
-    if checkpoint != newest or not strategy.has_full_weights or job.config.method.merges:
+    if checkpoint != newest or not strategy.has_full_weights or strategy.parking or job.config.method.merges:
         return export_checkpoint(job.config, job.run, checkpoint)
     with use_averaged_weights(strategy, job.config):
         return export(job.config, job.run, strategy.module.model, read_meta(checkpoint))

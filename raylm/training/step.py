@@ -116,7 +116,8 @@ def accumulate_gradients(
     if strategy.averages_gradients:
         factor *= strategy.world_size
     # Ranks with all weights convert them once for all micro-batches: copies last until the outermost context ends.
-    keeps_copies = strategy.has_full_weights and len(micro_batches) > 1
+    # With parking, few blocks are converted, so their copies would need memory and save almost no time.
+    keeps_copies = strategy.has_full_weights and not strategy.parking and len(micro_batches) > 1
     with torch.autocast(strategy.device.type, enabled=False):
         for index, batch in enumerate(micro_batches):
             heartbeat(f"computes micro-batch {index + 1} of {len(micro_batches)}")

@@ -88,3 +88,19 @@ def test_autocast_computes_in_bf16_close_to_fp32() -> None:
     rounded.backward()
     assert hidden.grad is not None
     assert hidden.grad.dtype == torch.float32
+
+
+@pytest.mark.parametrize("chunk", [12, 32])
+def test_the_gradient_of_the_head_is_the_same_in_slices(chunk: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    torch.manual_seed(0)
+    hidden = torch.randn(32, 64)
+    weight = torch.randn(100, 64, requires_grad=True)
+    labels = torch.randint(0, 100, (32,))
+
+    def compute_gradient() -> torch.Tensor:
+        loss = next_token_loss(hidden, OutputLayer(weight), labels, chunk_tokens=chunk, dtype=torch.bfloat16)
+        return torch.autograd.grad(loss, weight)[0]
+
+    expected = compute_gradient()
+    monkeypatch.setattr("raylm.objectives.cross_entropy.PRODUCT_ELEMENTS", 30 * 64)
+    torch.testing.assert_close(compute_gradient(), expected, rtol=0, atol=0)

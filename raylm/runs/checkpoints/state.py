@@ -27,11 +27,13 @@ class Piece:
     values: the elements, in any shape.
     start: index of the first element.
     shape: shape of the full tensor.
+    is_constant: whether `values` never change, so that they can be written during training without a copy.
     """
 
     values: Tensor
     start: int
     shape: tuple[int, ...]
+    is_constant: bool = False
 
 
 def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:

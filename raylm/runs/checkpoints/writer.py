@@ -96,8 +96,13 @@ class CheckpointWriter:
         """
         self.wait()
         shapes = {name: list(piece.shape) for name, piece in pieces.items()}
-        tensors = {f"{name}@{piece.start}": piece.values.detach().flatten() for name, piece in pieces.items()}
-        tensors = _copy(tensors) if self._asynchronous and not last else _to_cpu(tensors)
+        training_continues = self._asynchronous and not last
+        changing: dict[str, Tensor] = {}
+        constant: dict[str, Tensor] = {}
+        for name, piece in pieces.items():
+            group = changing if training_continues and not piece.is_constant else constant
+            group[f"{name}@{piece.start}"] = piece.values.detach().flatten()
+        tensors = _copy(changing) | _to_cpu(constant)
         self._thread = threading.Thread(target=self._write, args=(tensors, shapes, meta), daemon=True)
         self._thread.start()
         if not self._asynchronous:

@@ -13,6 +13,7 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.objectives.load import FrozenModel, freeze_model
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, collect_state, restore_state, select_rank_pieces
+from raylm.training.strategies.parking import Parking
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -35,8 +36,13 @@ class Strategy:
     """True if a backward pass averages gradients over ranks instead of summing them."""
     sequence_group: dist.ProcessGroup | None = None
     """Process group of the ranks that split each packed sequence (sequence_parallel.py), or None."""
+    parking: Parking | None = None
+    """Has the exact values of LISA's frozen blocks, which are rounded in `module`. None if no blocks are parked."""
 
-    def __init__(self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device) -> None:
+    def __init__(
+        self, module: LossModule, build_optimizer: BuildOptimizer, device: torch.device, parking: Parking | None = None
+    ) -> None:
+        self.parking = parking
         self.module = module
         self.device = device
         self.optimizer: torch.optim.Optimizer = build_optimizer(module.named_trainable_parameters())
@@ -117,6 +123,8 @@ class Strategy:
 
         Freezes the other parameters, and deletes their optimizer state.
         """
+        if self.parking:
+            self.parking.train_only(names)
         select_trained(self.optimizer, self.module.named_trainable_parameters(), names)
 
     def collect_pieces(self) -> dict[str, Piece]:
@@ -126,10 +134,14 @@ class Strategy:
         them. All ranks must call this method.
         """
         state = collect_state(self.module.named_trainable_parameters(), self.optimizer)
-        return select_rank_pieces(state, rank=self.rank, world_size=self.world_size)
+        pieces = select_rank_pieces(state, rank=self.rank, world_size=self.world_size)
+        return self.parking.restore_pieces(pieces) if self.parking else pieces
 
     def get_local_weights(self) -> list[Tensor]:
-        """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`."""
+        """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`.
+
+        Parked matrices are rounded as in a forward pass. A write does not change their exact values.
+        """
         weights = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
         return [weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights]
 
@@ -139,6 +151,8 @@ class Strategy:
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Restores the weights and the optimizer state. state: full tensors by name, which may be read on access."""
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state)
+        if self.parking:
+            self.parking.load_values(lambda key, _: state[key])
 
 
 def select_trained(

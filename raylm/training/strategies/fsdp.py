@@ -13,6 +13,7 @@ but memory for full gradients on each rank.
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -34,12 +35,13 @@ from raylm.config.trainer import FsdpConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.nf4 import quantize_weights, store_scales_as_parameters
-from raylm.models.precision import convert_weights
+from raylm.models.precision import convert_weights, select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, get_shape, read_range, restore_state
 from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.parking import Parking
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
@@ -59,6 +61,7 @@ class FsdpStrategy(Strategy):
         device: torch.device,
         config: FsdpConfig,
         precision: str = "fp32",
+        parking: Parking | None = None,
     ) -> None:
         """Shards the module in place. Raises ConfigError for CPU offloading without a GPU."""
         if config.cpu_offload and device.type == "cpu":
@@ -72,8 +75,8 @@ class FsdpStrategy(Strategy):
             self._mesh = init_device_mesh(device.type, mesh_shape, mesh_dim_names=("copy", "shard"))
         self._offload = CPUOffloadPolicy() if config.cpu_offload else OffloadPolicy()
         self._config = config
-        self._kept_gathered = self._shard(module, device, precision)
-        super().__init__(module, build_optimizer, device)
+        self._kept_gathered = self._shard(module, device, precision, parking)
+        super().__init__(module, build_optimizer, device, parking)
         self._sharded_optimizer: ShardedOptimizer | None = None
         if self.optimizer.needs_full_weights:  # `optimizer` then has only learning rates and averages
             trainable = module.named_trainable_parameters()
@@ -85,16 +88,24 @@ class FsdpStrategy(Strategy):
             )
             self._sharded_optimizer.set_ranges(ranges)
 
-    def _shard(self, module: LossModule, device: torch.device, precision: str) -> list[FSDPModule]:
+    def _shard(
+        self, module: LossModule, device: torch.device, precision: str, parking: Parking | None = None
+    ) -> list[FSDPModule]:
         """Shards a module in place. Returns the submodules that stay gathered after a forward pass."""
         blocks = get_decoder_blocks(module.model)
         embedding, head = get_untied_embeddings(module.model)
+
+        def select_matrices(block: nn.Module) -> set[nn.Parameter]:
+            if parking and not _is_fully_trained(block):  # the other matrices of such a block are not rounded
+                return select_autocast_matrices(block)
+            return _list_matrices(block)
+
         # No variable refers to the matrices: each block is released when it is sharded.
         fully_shard(
             module,
             mesh=self._mesh,
             offload_policy=self._offload,
-            ignored_params=_list_matrices(blocks) | {layer.weight for layer in (embedding, head) if layer},
+            ignored_params={layer.weight for layer in (embedding, head) if layer}.union(*map(select_matrices, blocks)),
         )
         if embedding:
             fully_shard(embedding, mesh=self._mesh, offload_policy=self._offload)
@@ -115,8 +126,8 @@ class FsdpStrategy(Strategy):
             module.compute_output = head.compute
         for block in blocks:
             # Adapters are gathered in fp32, because PEFT uses them without autocast, for example for the norms of DoRA.
-            is_fully_trained = all(parameter.requires_grad for parameter in block.parameters() if parameter.ndim > 1)
-            gather_dtype = DTYPES[precision] if is_fully_trained else None
+            # Parking changes the data type of shards, but that of gathered weights cannot change.
+            gather_dtype = DTYPES[precision] if parking or _is_fully_trained(block) else None
             quantize_weights(block, device)
             store_scales_as_parameters(block)
             fully_shard(
@@ -125,15 +136,18 @@ class FsdpStrategy(Strategy):
                 mp_policy=MixedPrecisionPolicy(gather_dtype, torch.float32, cast_forward_inputs=False),
                 offload_policy=self._offload,
                 reshard_after_forward=self._config.reshard_after_forward,
-                ignored_params=_list_vectors(block),
+                ignored_params=set(block.parameters()) - select_matrices(block),
             )
+            if parking:
+                parking.park_block(block)
         convert_weights(module.model, precision)  # each rank converts its own shard
         register_fsdp_forward_method(module, "call")
         for submodule in module.modules():
             if isinstance(submodule, FSDPModule):  # sum gradients instead of averaging them; gloo cannot average
                 submodule.set_force_sum_reduction_for_comms(True)
                 submodule.set_gradient_divide_factor(1.0)
-        return [submodule for submodule in (module, head) if submodule]
+        kept_blocks = () if self._config.reshard_after_forward else blocks
+        return [submodule for submodule in (module, head, *kept_blocks) if submodule]
 
     def place_frozen(self, model: "PreTrainedModel", precision: str) -> FrozenModel:
         """Shards a frozen second model like the trained one."""
@@ -173,13 +187,13 @@ class FsdpStrategy(Strategy):
 
     def train_only(self, names: frozenset[str]) -> None:
         """Selects the parameters to train. FSDP has a gathered and a sharded parameter of each name; both change."""
+        super().train_only(names)  # first, because `unshard` reads the data types of the shards again
         for submodule in self.module.modules():  # one at a time, to avoid gathering the full model
             if isinstance(submodule, FSDPModule):
                 submodule.unshard()
                 for name, parameter in self.module.named_trainable_parameters():
                     parameter.requires_grad_(name in names)
                 submodule.reshard()
-        super().train_only(names)
         if self._sharded_optimizer:
             self._sharded_optimizer.train_only(names)
 
@@ -203,7 +217,7 @@ class FsdpStrategy(Strategy):
                     continue
             if tensor.numel():
                 pieces[name] = Piece(tensor, start, shape)
-        return pieces
+        return self.parking.restore_pieces(pieces) if self.parking else pieces
 
     def _find_shard_start(self, tensor: DTensor) -> int:
         """Returns the index of the first element that this rank has of a tensor that is sharded by rows."""
@@ -214,6 +228,8 @@ class FsdpStrategy(Strategy):
         """Restores this rank's shards of the weights and the optimizer state."""
         only = EMA if self._sharded_optimizer else None
         restore_state(self.module.named_trainable_parameters(), self.optimizer, state, read=self._read_shard, only=only)
+        if self.parking:
+            self.parking.load_values(partial(self._read_shard, state))
         if self._sharded_optimizer:
             self._sharded_optimizer.load(state)
 
@@ -246,5 +262,5 @@ def _list_matrices(module: nn.Module) -> set[nn.Parameter]:
     return {parameter for parameter in module.parameters() if parameter.ndim >= 2}
 
 
-def _list_vectors(module: nn.Module) -> set[nn.Parameter]:
-    return {parameter for parameter in module.parameters() if parameter.ndim < 2}
+def _is_fully_trained(block: nn.Module) -> bool:
+    return all(matrix.requires_grad for matrix in _list_matrices(block))

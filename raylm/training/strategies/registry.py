@@ -10,6 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.parking import Parking
 
 STRATEGY_CLASSES = {
     "single": "raylm.training.strategies.single:SingleStrategy",
@@ -35,9 +36,14 @@ def build_strategy(
         engine_config = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
         blank_image = BatchReader(config.model).make_blank_image_batch
         return constructor(module, build_optimizer, device, engine_config, precision, blank_image)
+    parking = None
+    if config.parks_blocks(precision):
+        parking = Parking(module, precision, is_sharded=config.shards_weights)
     if config.strategy == "fsdp":
-        return constructor(module, build_optimizer, device, config.fsdp_or_default, precision)
-    return constructor(module, build_optimizer, device)
+        return constructor(module, build_optimizer, device, config.fsdp_or_default, precision, parking)
+    if parking:
+        parking.place_model(device)
+    return constructor(module, build_optimizer, device, parking)
 
 
 def get_strategy_class(name: str) -> Callable[..., Strategy]:

@@ -1,0 +1,24 @@
+# LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. It is planned with 19 GiB for one block and 21.5 GiB
+# for two, and needs about 40 GiB of host memory (docs/lisa.md). To check this on any machine:
+#   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5
+model:
+  path: meta-llama/Llama-2-7b-hf
+data:
+  train: examples/data/identity.json  # LMFlow trains on data/alpaca/train_conversation, which raylm reads too
+  template: llama2
+  max_seq_len: 1024
+run:
+  dir: runs/lisa_7b
+cluster:
+  use_gpu: true
+training:
+  method: lisa
+  precision: bf16
+  gradient_checkpointing: true
+  num_epochs: 1
+  global_batch_size: 1
+lisa:
+  num_active_layers: 1
+  interval_steps: 20
+optimizer:
+  learning_rate: 1.0e-5

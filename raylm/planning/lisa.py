@@ -1,0 +1,51 @@
+"""LISA in a plan: the blocks that are trained, and the memory of the parked ones (training/strategies/parking.py)."""
+
+import itertools
+
+import torch
+from torch import nn
+
+from raylm.config.train import TrainConfig
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.training.strategies.parking import list_parkable_matrices
+from raylm.utils.dtypes import DTYPES
+
+
+def freeze_inactive_blocks(module: LossModule, num_active: int) -> None:
+    """Freezes the decoder blocks of a module as in the interval that needs the most memory.
+
+    That interval trains the largest blocks. Among equal ones, it trains the last: their backward pass comes while all
+    activations still exist.
+    """
+    blocks = sorted(get_decoder_blocks(module.model), key=_count_trained_elements)
+    for block in blocks[:-num_active]:
+        block.requires_grad_(False)
+
+
+def convert_parked_matrices(module: LossModule, config: TrainConfig, precision: str) -> None:
+    """Gives the matrices of LISA's frozen blocks the data type that they have with the strategy of `config`."""
+    if config.training.method != "lisa":
+        return
+    dtype = DTYPES[precision] if config.parks_blocks(precision) else torch.float32
+    for matrix in _list_matrices(module):
+        if not matrix.requires_grad:
+            matrix.data = matrix.data.to(dtype)
+
+
+def count_parked_bytes(module: LossModule, config: TrainConfig, precision: str) -> int:
+    """Returns the host memory for parked blocks on all ranks together, once each block has been trained.
+
+    The active blocks count too, because they are parked before the next ones are selected.
+    """
+    if not config.parks_blocks(precision):
+        return 0
+    return sum(matrix.numel() for matrix in _list_matrices(module)) * torch.float32.itemsize
+
+
+def _count_trained_elements(block: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in block.parameters() if parameter.requires_grad)
+
+
+def _list_matrices(module: LossModule) -> list[nn.Parameter]:
+    return [module.model.get_parameter(name) for name in itertools.chain(*list_parkable_matrices(module))]

@@ -1,0 +1,141 @@
+"""Parks the frozen decoder blocks of LISA: on the device, their matrices have the data type of a step.
+
+Autocast would round them to the same values, so the results do not change, and a frozen weight needs two bytes on the
+device instead of four. Its exact values wait in host memory until the block is selected again. Discarding them would
+save that memory, but lose every update that is smaller than the rounding.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from raylm.models.precision import convert_weights, select_autocast_matrices
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.runs.checkpoints.state import Piece, assign_owners
+from raylm.utils.dtypes import DTYPES
+
+
+def list_parkable_matrices(module: LossModule) -> list[list[str]]:
+    """Returns for each decoder block the names of the trainable matrices that are parked while it is frozen."""
+    names = {parameter: name for name, parameter in module.named_trainable_parameters()}
+    names_by_block = []
+    for block in get_decoder_blocks(module.model):
+        matrices = select_autocast_matrices(block).intersection(names)
+        names_by_block.append([names.pop(parameter) for parameter in block.parameters() if parameter in matrices])
+    return names_by_block
+
+
+class Parking:
+    """Converts the matrices of the decoder blocks when they are frozen or selected, and keeps their exact values.
+
+    With FSDP, each rank keeps the values of its shards. With DDP, one rank keeps a matrix for all, and broadcasts it.
+    All ranks must call each method, except `restore_pieces`.
+    """
+
+    def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
+        """Changes nothing yet. precision: that of a step, bf16 or fp16."""
+        self._model = module.model
+        self._precision = precision
+        self._is_sharded = is_sharded
+        self._names = dict(zip(get_decoder_blocks(module.model), list_parkable_matrices(module), strict=True))
+        self._rank = dist.get_rank() if dist.is_initialized() else 0
+        self._world_size = dist.get_world_size() if dist.is_initialized() else 1
+        sizes = {name: self._model.get_parameter(name).numel() for names in self._names.values() for name in names}
+        self._owners = assign_owners(sizes, self._world_size)
+        self.host_values: dict[str, Tensor | None] = {}
+        """Name of a matrix that is rounded on the device -> its exact values, or None if another rank has them. They
+        are fp32, or as in the model's files if the matrix has not been trained. They are never changed in place."""
+
+    def place_model(self, device: torch.device) -> None:
+        """Moves an unsharded model to the device, with all blocks parked. Converts the other weights for training."""
+        for block in self._names:
+            self.park_block(block)
+            block.to(device)
+        convert_weights(self._model.to(device), self._precision)
+
+    def park_block(self, block: nn.Module) -> None:
+        """Freezes and parks the matrices of a decoder block that has just been loaded."""
+        self._park(block, self._names[block])
+
+    def train_only(self, names: frozenset[str]) -> None:
+        """Gives the matrices in `names` their exact values in fp32, and parks all others."""
+        for block, matrices in self._names.items():  # first, to make room
+            self._park(block, [name for name in matrices if name not in names and self._is_trained(name)])
+        for block, matrices in self._names.items():
+            self._unpark(block, [name for name in matrices if name in names and not self._is_trained(name)])
+
+    def restore_pieces(self, pieces: Mapping[str, Piece]) -> dict[str, Piece]:
+        """Returns this rank's pieces of the state with the exact values in place of the rounded ones."""
+        exact = dict(pieces)
+        for name in self._list_parked():
+            key = f"model/{name}"
+            piece = exact.pop(key, None)
+            if name in self.host_values:
+                piece = self._make_piece(self.host_values[name], piece)
+            if piece:
+                exact[key] = replace(piece, is_constant=True)
+        return exact
+
+    def load_values(self, read: Callable[[str, nn.Parameter], Tensor]) -> None:
+        """Keeps the exact values of a checkpoint, whose weights have been copied into the parked matrices.
+
+        read: returns the tensor of the state with a key, sharded like a parameter.
+        """
+        self.host_values.clear()
+        for name in self._list_parked():
+            values = read(f"model/{name}", self._model.get_parameter(name))
+            self._keep(name, values, copy=True)  # it may be mapped from a checkpoint, which is deleted later
+
+    def _is_trained(self, name: str) -> bool:
+        return bool(self._model.get_parameter(name).requires_grad)
+
+    def _list_parked(self) -> list[str]:
+        return [name for name in self._owners if not self._is_trained(name)]
+
+    def _make_piece(self, values: Tensor | None, rounded: Piece | None) -> Piece | None:
+        if values is None:
+            return None
+        if not self._is_sharded:
+            return Piece(values, 0, tuple(values.shape))
+        return replace(rounded, values=values) if rounded else None
+
+    def _keep(self, name: str, values: Tensor, *, copy: bool) -> None:
+        if values.dtype == DTYPES[self._precision]:  # the device has the exact values
+            return
+        is_owner = self._is_sharded or self._owners[name] == self._rank
+        self.host_values[name] = _get_local(values).to("cpu", copy=copy) if is_owner else None
+
+    def _park(self, block: nn.Module, names: Sequence[str]) -> None:
+        for name in names:
+            parameter = self._model.get_parameter(name)
+            parameter.grad = None
+            self._keep(name, parameter.requires_grad_(False), copy=self._is_sharded)  # shards are padded or pinned
+        self._convert(block, names, DTYPES[self._precision])
+
+    def _unpark(self, block: nn.Module, names: Sequence[str]) -> None:
+        self._convert(block, names, torch.float32)
+        for name in names:
+            parameter = self._model.get_parameter(name).requires_grad_()
+            if name not in self.host_values:
+                continue
+            values = self.host_values.pop(name)
+            if values is not None:
+                _get_local(parameter).copy_(values)
+            if not self._is_sharded and self._world_size > 1:
+                dist.broadcast(parameter.detach(), self._owners[name])
+
+    def _convert(self, block: nn.Module, names: Sequence[str], dtype: torch.dtype) -> None:
+        """Parameters keep their identity, so the optimizer remains valid. FSDP finds its new shards in `_apply`."""
+        parameters = {self._model.get_parameter(name) for name in names}
+        if parameters:
+            block._apply(lambda tensor: tensor.to(dtype) if tensor in parameters else tensor)
+
+
+def _get_local(tensor: Tensor) -> Tensor:
+    tensor = tensor.detach()
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
