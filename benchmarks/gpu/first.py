@@ -1,6 +1,6 @@
 """The first measurements on a new GPU: attention, compilation, waits and methods of raylm's training step, without Ray.
 
-    make bench-gpu                    on one GPU; about 15 minutes
+    make bench-gpu                    runs targets.py, then this program on one GPU for about 15 minutes
     make bench-gpu ARGS=--rehearse    on a pretended GPU, with tiny models: every line of this program runs once
 
 Needs torch, transformers, peft and pydantic, and neither a model nor a data set: weights and tokens are random. Prints
@@ -33,14 +33,12 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.attention.packed import resolve_attention
-from raylm.models.precision import convert_weights
-from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
-from raylm.objectives.build import make_objective
-from raylm.objectives.module import LossModule
+from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.step import train_step
 from raylm.training.strategies.base import Strategy
+from raylm.training.strategies.registry import build_strategy
 from raylm.utils.device import measure_memory, measure_peak_flops
 
 GPU = torch.device("cuda", 0)
@@ -64,9 +62,15 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
         model = LlamaForCausalLM._from_config(
             llama, dtype=torch.bfloat16, attn_implementation=resolve_attention(attention, GPU)
         )
-    module = LossModule(prepare_model(model, config), make_objective(config))
-    convert_weights(module.model, PRECISION)
-    strategy = Strategy(module.train(), lambda trained: build_optimizer(trained, config.optimizer), GPU)
+    module = make_module(model, config, GPU, PRECISION).train()
+    strategy = build_strategy(
+        config,
+        module,
+        lambda trained: build_optimizer(trained, config.optimizer),
+        GPU,
+        precision=PRECISION,
+        world_size=1,
+    )
     if config.training.method == "lisa":
         last = {id(parameter) for parameter in get_decoder_blocks(model)[-2:].parameters()}
         strategy.train_only(

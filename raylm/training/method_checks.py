@@ -1,7 +1,7 @@
 """Checks before a run that the model and this machine support the training method: full, LoRA, QLoRA or LISA.
 
 The checks build the model on the meta device, so they read no weights. model_checks.py calls `check_method`, and
-checks.py calls `check_compiler`.
+checks.py calls the other functions.
 """
 
 import logging
@@ -14,6 +14,7 @@ from raylm.models.lora.apply import check_lora, check_new_tokens
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
+from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
@@ -49,6 +50,30 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
+
+
+def warn_about_lisa_with_deepspeed(config: TrainConfig) -> None:
+    """Logs how much memory `fsdp` would save in a run of LISA with DeepSpeed, which keeps gradients for frozen blocks.
+
+    The devices are not known yet, so `training.precision=auto` counts as bf16.
+    """
+    if config.training.method != "lisa" or config.strategy != "deepspeed":
+        return
+    from raylm.training.planning.memory import compare_with_fsdp
+    from raylm.training.planning.meta_module import build_meta_module
+
+    precision = "bf16" if config.training.precision == "auto" else config.training.precision
+    module, _ = build_meta_module(config, precision)
+    with_deepspeed, with_fsdp = compare_with_fsdp(module, config, precision)
+    if with_fsdp < with_deepspeed:
+        logger.warning(
+            "LISA with DeepSpeed needs %s GiB per rank for weights, gradients and optimizer state in %s steps. FSDP "
+            "would save %s GiB (%.0f %%): set training.strategy=fsdp and deepspeed=null.",
+            format_gib(with_deepspeed),
+            precision,
+            format_gib(with_deepspeed - with_fsdp),
+            100 * (1 - with_fsdp / with_deepspeed),
+        )
 
 
 def check_compiler() -> None:

@@ -160,11 +160,11 @@ def _choose_by_planner(config: TrainConfig, limits: MemoryLimits, precision: str
 
 
 def _estimate_demands(config: TrainConfig, limits: MemoryLimits, precision: str) -> list[_Demand]:
-    from raylm.training.planning.estimate import _build_meta_module
     from raylm.training.planning.memory import estimate_memory_by_strategy
+    from raylm.training.planning.meta_module import build_meta_module
 
     tokens = config.micro_batch_tokens
-    module, _ = _build_meta_module(config, precision)
+    module, _ = build_meta_module(config, precision)
     (memory,) = estimate_memory_by_strategy(
         module,
         config,

@@ -13,11 +13,10 @@ from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
-from raylm.objectives.module import LossModule
 from raylm.training.checks import check_device
 from raylm.training.planning.checkpointing import MemoryLimits, choose_checkpointing
-from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
+from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
@@ -136,7 +135,7 @@ def plan_training(
         choice = choose_checkpointing(config, limits, device, precision)
         config = config.replace_checkpointing(choice.setting)
         checkpointing = f"auto uses {choice.describe()}"
-    module, trainable = _build_meta_module(config, precision)
+    module, trainable = build_meta_module(config, precision)
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
     steps = length.num_steps
@@ -219,28 +218,6 @@ def _choose_device(config: TrainConfig, memory_gib: float | None) -> torch.devic
     else:
         gpu = config.cluster.use_gpu is True and memory_gib is not None
     return torch.device("cuda", 0) if gpu else torch.device("cpu")
-
-
-def _build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
-    """Returns the module of a training step on the meta device, and the number of parameters that the run
-    trains."""
-    from raylm.models.attention.packed import resolve_attention
-    from raylm.models.load import build_meta_model, read_stored_dtype
-    from raylm.models.precision import convert_weights
-    from raylm.models.prepare import prepare_model
-
-    model = build_meta_model(config.model, scores=config.objective.spec.scores)
-    model.to(read_stored_dtype(config.model, download=False))
-    model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
-    model.config.use_cache = False
-    with torch.device("meta"):
-        module = LossModule(prepare_model(model, config))
-    convert_weights(module.model, precision)
-    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
-    if config.training.method == "lisa":
-        freeze_inactive_blocks(module, config.lisa_or_default.num_active_layers)
-        convert_parked_matrices(module, config, precision)
-    return module, trainable
 
 
 def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | None) -> tuple[int, str]:

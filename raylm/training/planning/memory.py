@@ -126,9 +126,7 @@ def estimate_memory_by_strategy(
     limit_bytes: memory of a rank on the device.
     """
     blocks = list(get_decoder_blocks(module.model))
-    with_zero = config if config.strategy == "deepspeed" else _replace_strategy(config, "deepspeed", {})
-    hidden_size = module.model.config.get_text_config().hidden_size
-    zero_settings = build_deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
+    zero_settings = _build_zero_settings(config, module)
 
     def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         return trace_micro_batch(
@@ -162,6 +160,30 @@ def estimate_memory_by_strategy(
         estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
     convert_parked_matrices(module, config, precision)
     return tuple(estimates)
+
+
+def compare_with_fsdp(module: LossModule, config: TrainConfig, precision: str) -> tuple[int, int]:
+    """Returns the bytes of weights, gradients and optimizer state of a rank, offloaded ones included: with the
+    configured strategy, and with `fsdp`. Traces nothing. module: as for `estimate_memory_by_strategy`."""
+    blocks = list(get_decoder_blocks(module.model))
+    zero_settings = _build_zero_settings(config, module)
+    nothing = TracedMemory(activations=0, loss=0, peak=0, offloaded=0)
+
+    def estimate(variant: TrainConfig) -> int:
+        convert_parked_matrices(module, variant, precision)
+        memory = _estimate_memory(
+            variant, module, blocks, lambda *_: nothing, zero_settings, precision=precision, on_gpu=True, chosen=False
+        )
+        return memory.weights + memory.gradients + memory.optimizer
+
+    with_fsdp = estimate(_replace_strategy(config, "fsdp", {}))
+    return estimate(config), with_fsdp
+
+
+def _build_zero_settings(config: TrainConfig, module: LossModule) -> Mapping[str, Any]:
+    hidden_size = module.model.config.get_text_config().hidden_size
+    zero: Mapping[str, Any] = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
+    return zero
 
 
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:

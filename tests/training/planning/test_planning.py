@@ -194,6 +194,19 @@ def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
     assert full.chosen.optimizer - lisa.chosen.optimizer == pytest.approx(2 * block * 8, rel=0.02)
 
 
+@pytest.mark.parametrize(("method", "stage"), [("lisa", 3), ("lisa", 0), ("full", 3)])
+def test_lisa_with_deepspeed_says_what_fsdp_would_save(
+    make_plan: Any, caplog: pytest.LogCaptureFixture, method: str, stage: int
+) -> None:
+    settings = [f"training.method={method}", "training.strategy=deepspeed", f"deepspeed.stage={stage}", *BATCH]
+    plan = make_plan(*settings, "cluster.num_workers=2", "training.precision=bf16")
+    held = {row.name: row.weights + row.gradients + row.optimizer for row in plan.memory}
+    percent = 100 * (1 - held["fsdp"] / held["deepspeed stage=3"])
+    is_expected = (method, stage) == ("lisa", 3)
+    assert ("LISA with DeepSpeed" in caplog.text) == is_expected
+    assert (f"({percent:.0f} %): set training.strategy=fsdp" in caplog.text) == is_expected
+
+
 def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any) -> None:
     """With eight tokens and few gathered weights, the update is the peak."""
     small = "max_live_parameters: 0, reduce_bucket_size: 1000"

@@ -1,0 +1,28 @@
+"""Builds the model of a run without weights, for the planner."""
+
+import torch
+
+from raylm.config.train import TrainConfig
+from raylm.models.attention.packed import resolve_attention
+from raylm.models.load import build_meta_model, read_stored_dtype
+from raylm.models.precision import convert_weights
+from raylm.models.prepare import prepare_model
+from raylm.objectives.module import LossModule
+from raylm.training.planning.lisa import convert_parked_matrices, freeze_inactive_blocks
+
+
+def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
+    """Returns the module of a training step on the meta device, and the number of parameters that the run
+    trains."""
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    model.to(read_stored_dtype(config.model, download=False))
+    model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
+    model.config.use_cache = False
+    with torch.device("meta"):
+        module = LossModule(prepare_model(model, config))
+    convert_weights(module.model, precision)
+    trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
+    if config.training.method == "lisa":
+        freeze_inactive_blocks(module, config.lisa_or_default.num_active_layers)
+        convert_parked_matrices(module, config, precision)
+    return module, trainable
