@@ -8,6 +8,7 @@ micro-batches varies. Copies run on the stream of the computation and do not ove
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
@@ -45,22 +46,25 @@ def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> Non
         model.gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=config.checkpointing_interval)
     except ValueError as error:
         raise ModelError(model.name_or_path, str(error), "Set training.gradient_checkpointing=false.") from None
+    # Only reentrant checkpointing needs gradients of frozen embeddings. They would keep the embeddings on the device,
+    # and send the backward pass through frozen blocks and a frozen vision tower.
+    model.disable_input_require_grads()
     if config.gradient_checkpointing == "offload":
         for module in model.modules():
             if hasattr(module, "_gradient_checkpointing_func"):
                 module._gradient_checkpointing_func = _checkpoint_with_offloading
 
 
-def _checkpoint_with_offloading(function: Callable[..., T], *arguments: object, **options: object) -> T:
+def _checkpoint_with_offloading(function: Callable[..., T], hidden: Tensor, *others: object, **options: object) -> T:
     """The hooks get only the arguments, because `checkpoint` has its own hooks for the tensors of the function."""
-    with torch.autograd.graph.saved_tensors_hooks(_offload, _restore):
-        output: T = checkpoint(function, *arguments, use_reentrant=False, **options)
+    with torch.autograd.graph.saved_tensors_hooks(partial(_offload, hidden.shape), _restore):
+        output: T = checkpoint(function, hidden, *others, use_reentrant=False, **options)
     return output
 
 
-def _offload(tensor: Tensor) -> Tensor | _OffloadedTensor:
-    """Masks, positions and views stay on the device: other blocks use their memory, so a copy would not release it."""
-    if not (tensor.requires_grad and tensor.is_contiguous()):
+def _offload(hidden_shape: torch.Size, tensor: Tensor) -> Tensor | _OffloadedTensor:
+    """Offloads only hidden states. All blocks use the same masks and positions, so a copy would not release them."""
+    if tensor.shape != hidden_shape or not tensor.is_contiguous():
         return tensor.detach()
     # From a GPU, `non_blocking` copies into pinned memory.
     parts = [part.to("cpu", non_blocking=True, copy=True) for part in _split(tensor.detach())]

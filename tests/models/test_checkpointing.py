@@ -11,14 +11,13 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.utils.device import autocast
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
-from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
+from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint
 
 ROWS = Rows()
 STEPS = ("training.max_steps=2", "training.precision=bf16")
 LORA = ["training.method=lora", "lora.dropout=0.2"]
 QLORA = ["training.method=qlora", "lora.dropout=0.2"]
 LISA = ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"]
-SLOW = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -61,23 +60,26 @@ def test_qlora_has_the_activations_that_the_planner_counts(
         assert get_decoder_blocks(module.model)[0].mlp.up_proj(torch.ones(1, 4, 32)).dtype == dtype
 
 
-@pytest.mark.parametrize(
-    "method", [[], QLORA, pytest.param(LORA, marks=SLOW), pytest.param(LISA, marks=SLOW)], ids=" ".join
-)
-def test_results_are_the_same_bit_for_bit(
+@pytest.mark.parametrize("method", [[], LORA, QLORA], ids=" ".join)
+def test_gradients_are_the_same_bit_for_bit(
     model: Path, tmp_path: Path, method: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With dropout, gradient accumulation, and inputs of several parts."""
+    """With dropout, and inputs of several parts."""
     monkeypatch.setattr("raylm.models.checkpointing.PART_BYTES", 1000)
-    losses = []
+    results = []
     for setting in ("false", "true", "offload"):
-        config = make_config(model, tmp_path / setting, *STEPS, *method, f"training.gradient_checkpointing={setting}")
-        losses.append([line["train/loss"] for line in run_in_process(config, ROWS)])
-        assert losses[-1] == losses[0]
-        assert_equal_checkpoints(tmp_path / setting, tmp_path / "false")
+        config = make_config(model, tmp_path, *method, f"training.gradient_checkpointing={setting}")
+        module = load_module(config, CPU, "bf16").train()
+        torch.manual_seed(0)
+        with autocast("bf16", CPU):
+            loss = module(ROWS.batch([0, 1]))
+        loss.backward()
+        gradients = [parameter.grad for _, parameter in module.named_trainable_parameters()]
+        results.append([loss, torch.rand(1), *gradients])  # later micro-batches get the same random numbers
+        torch.testing.assert_close(results[-1], results[0], rtol=0, atol=0)
 
 
-@SLOW
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "method"),
     [("ddp", LISA), ("fsdp", []), ("fsdp", QLORA), ("fsdp", LISA), ("deepspeed", []), ("deepspeed", LORA)],

@@ -29,6 +29,8 @@ _BYTES_PER_PARAMETER = 40
 """A weight, its gradient, its optimizer state, and the copies for a checkpoint. Full fine-tuning with AdamW has 28."""
 _BYTES_PER_FEATURE = 8
 """Activations of a token for each input and output feature of a matrix. Llama has about 4 in fp32."""
+_BYTES_PER_TOKEN_PAIR = 4
+"""For the masks of attention."""
 _BYTES_PER_LOGIT = 24
 _LOSS_CHUNK_TOKENS = 1024
 _ADAPTER_FACTOR = 2
@@ -118,6 +120,7 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
         activations *= _ADAPTER_FACTOR
     if not is_planned:
         activations *= _UNPLANNED_FACTOR
+    activations += tokens**2 * _BYTES_PER_TOKEN_PAIR
     logits = min(tokens, _LOSS_CHUNK_TOKENS) * model.config.get_text_config().vocab_size
     parameters = model.num_parameters()
     if config.objective.teacher:

@@ -51,9 +51,11 @@ def resolve_on_rank(rank: int, world_size: int, config: TrainConfig) -> object:
     return resolved.training.gradient_checkpointing
 
 
-@pytest.mark.parametrize(("setting", "expected"), [("auto", True), ("false", False)])
-def test_all_ranks_follow_the_one_with_the_least_memory(
-    pool: Ranks, tiny_model_dir: Path, tmp_path: Path, setting: str, expected: bool
-) -> None:
-    settings = ["data.max_seq_len=4096", "cluster.num_workers=[1,4]", f"training.gradient_checkpointing={setting}"]
-    assert pool.run(2, resolve_on_rank, make_config(tiny_model_dir, tmp_path, *settings)) == [expected] * 2
+def test_all_ranks_follow_the_one_with_the_least_memory(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "data.max_seq_len=4096", "cluster.num_workers=[1,4]")
+    assert pool.run(2, resolve_on_rank, config) == [True, True]
+
+
+def test_a_value_of_the_user_is_kept(tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "training.gradient_checkpointing=false")
+    assert resolve_checkpointing(config, CPU, "fp32", NodeShare(host=1e-9), rank=0, world_size=1) is config
