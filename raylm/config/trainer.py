@@ -90,6 +90,9 @@ class TrainerConfig(BaseConfig):
     compile: bool = False
     """Compile each decoder block with torch.compile. The first step takes minutes, later ones are faster. Needs a C++
     compiler on CPUs. Not available with `deepspeed` and `qlora`."""
+    check_gradients: bool | Literal["auto"] = "auto"
+    """Before the first step, compare the gradients of a short row with those of eager attention and plain
+    cross-entropy (docs/training.md). `auto`: on GPUs, but not on CPUs. May change when a run resumes."""
     resume: Location | None = None
     """Checkpoint to continue from: a path, or `auto` for the newest complete one in `run.dir`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None

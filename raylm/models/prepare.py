@@ -89,10 +89,18 @@ def freeze(model: torch.nn.Module, patterns: Sequence[str]) -> None:
 def disable_dropout(model: torch.nn.Module) -> None:
     """Sets the dropout of the model and its adapters to 0, for objectives that compare its log-probabilities with those
     of the reference model or of the engine, which have none."""
-    for module in model.modules():
-        for name, value in vars(module).items():
-            if isinstance(value, float) and "drop" in f"{type(module).__name__}.{name}".lower():
-                setattr(module, name, 0.0)
+    for module, name in find_dropout_rates(model):
+        setattr(module, name, 0.0)
+
+
+def find_dropout_rates(model: torch.nn.Module) -> list[tuple[torch.nn.Module, str]]:
+    """Returns each module that has a dropout rate, with the name of the attribute."""
+    return [
+        (module, name)
+        for module in model.modules()
+        for name, value in vars(module).items()
+        if isinstance(value, float) and "drop" in f"{type(module).__name__}.{name}".lower()
+    ]
 
 
 def compile_blocks(model: "PreTrainedModel | PeftModel") -> None:

@@ -211,7 +211,7 @@ def verify_model_outputs(
             if is_wrong:
                 working_fallbacks = [
                     fallback
-                    for fallback in _list_fallbacks(model)
+                    for fallback in list_attention_fallbacks(model)
                     if fallback != attention and _gives_expected_states(module, fallback, batches, expected, tolerance)
                 ]
         text_config._attn_implementation = attention
@@ -234,7 +234,7 @@ def verify_model_outputs(
     module.train(was_training)
 
 
-def _list_fallbacks(model: "PreTrainedModel") -> list[str]:
+def list_attention_fallbacks(model: "PreTrainedModel") -> list[str]:
     """Returns the implementations of attention that need no mask or build one, the fastest first."""
     accepts_functions = getattr(model, "_can_set_attn_implementation", lambda: False)()
     if accepts_functions:

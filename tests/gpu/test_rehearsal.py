@@ -10,7 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
+from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
@@ -68,7 +70,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[str], has_flash: bool) -> Any:
-    """Returns the losses of two steps on the CPU and on the pretended GPU."""
+    """Returns the losses of two steps on the CPU and on the pretended GPU. The gradient check raises no alarm."""
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
 
@@ -79,8 +81,10 @@ def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[
         return [line["train/loss"] for line in run_in_process(config, rows(), device=device) if "train/loss" in line]
 
     expected = run("cpu", CPU, *(one for one in settings if "attention=" not in one))
-    with pretended_gpu(has_flash=has_flash):
-        return expected, run("gpu", GPU, *settings, "training.precision=bf16")
+    with pretended_gpu(has_flash=has_flash), record_messages() as messages:
+        found = run("gpu", GPU, *settings, "training.precision=bf16")
+    assert [message.startswith(AGREE) for message in messages] == [True], messages
+    return expected, found
 
 
 @pytest.mark.parametrize("has_flash", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["varlen", "flash"])
@@ -90,6 +94,32 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
     settings = [one.format(teacher=teacher) for one in SETTINGS[name]]
     [(expected, found)] = process.run(1, train, model, tmp_path, settings, has_flash)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
+
+
+def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
+    """Takes a step with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norm."""
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.training.support import Rows, make_config, run_in_process
+
+    common = ["training.max_steps=1", "training.precision=bf16", "checkpoint.asynchronous=false"]
+    with pretended_gpu(), plant_fault(fault, "varlen"), record_messages() as messages:
+        lines = run_in_process(make_config(model, folder, *common, *settings), Rows(), device=GPU)
+    return messages, [line["train/grad_norm"] for line in lines if "train/loss" in line]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks, model: Path, tmp_path: Path) -> None:
+    [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "auto", fault, [])
+    assert message.startswith("with varlen attention, the gradient of model.")
+    assert message.endswith("the run uses segments attention instead")
+    unchecked = ["model.attention=segments", "training.check_gradients=false"]
+    assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
+
+
+def test_a_named_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
+    settings = ["model.attention=varlen", "training.method=lora"]
+    with pytest.raises(ModelError, match=r"model.attention=varlen: the gradient of .* Set model.attention=segments"):
+        process.run(1, train_with_fault, model, tmp_path, "leak", settings)
 
 
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:

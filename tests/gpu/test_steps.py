@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 import torch
 
+from raylm.errors import ModelError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
+from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.tiny import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
@@ -37,7 +39,9 @@ def _assert_same_losses(folder: Path, run: list[str], on_gpu: list[str], rows: R
     run = [*run, "optimizer.learning_rate=1e-3", "training.num_epochs=6"]
     expected = run_in_process(make_config(model, folder / "cpu", *run), rows)
     on_gpu = [*run, *on_gpu, f"training.precision={precision}"]
-    found = run_in_process(make_config(model, folder / "gpu", *on_gpu), rows, device=GPU)
+    with record_messages() as messages:
+        found = run_in_process(make_config(model, folder / "gpu", *on_gpu), rows, device=GPU)
+    assert [message.startswith(AGREE) for message in messages] == [True], messages
     losses, wanted = (
         np.array([line["train/loss"] for line in lines if "train/loss" in line]) for lines in (found, expected)
     )
@@ -60,6 +64,7 @@ def test_methods(method: str, precision: str, tmp_path: Path) -> None:
         ("sdpa", None),
         ("eager", None),
         ("flex_attention", None),
+        ("varlen", None),
         ("flash_attention_2", "flash_attn"),
         ("flash_attention_3", "flash_attn_interface"),
     ],
@@ -68,7 +73,8 @@ def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
     if package:
         pytest.importorskip(package)
     unpacked = ["data.packing=false"] if attention in ("sdpa", "eager") else []
-    _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), "bf16" if package else "fp32")
+    precision = "bf16" if package or attention == "varlen" else "fp32"
+    _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), precision)
 
 
 @pytest.mark.parametrize("objective", ["dpo", "reward", "orpo"])
@@ -79,3 +85,11 @@ def test_objectives(objective: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("setting", ["training.gradient_checkpointing=true", "training.compile=true"])
 def test_what_changes_memory_and_speed_only(setting: str, tmp_path: Path) -> None:
     _assert_same_losses(tmp_path, [], [setting], Rows(), "fp32")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_in_the_backward_pass_stops_the_run(fault: str, tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", hidden_size=64)
+    settings = ["model.attention=varlen", "training.precision=bf16", "data.max_seq_len=256"]
+    with plant_fault(fault, "varlen"), pytest.raises(ModelError, match=r"Set model\.attention=segments"):
+        run_in_process(make_config(model, tmp_path / "run", *settings), Rows(), device=GPU)

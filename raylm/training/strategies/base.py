@@ -1,7 +1,8 @@
 """The base class of strategies, which distribute a training step to ranks."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 BuildOptimizer = Callable[[Sequence[tuple[str, nn.Parameter]]], torch.optim.Optimizer]
 """Function that creates an optimizer for named parameters. It is called after the strategy has sharded them."""
+
+GradientVisitor = Callable[[str, Tensor, int], None]
+"""Function of the name of a parameter, its gradient or some rows of it, and the index of their first element."""
 
 T = TypeVar("T")
 
@@ -59,6 +63,28 @@ class Strategy:
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function that runs the model without gradients. All ranks must call it."""
         function()
+
+    def inspect_gradients(
+        self, batch: PackedBatch, forward_context: AbstractContextManager[None], visit: GradientVisitor
+    ) -> None:
+        """Computes the gradients of a batch, passes them to `visit`, and deletes them. No step is affected.
+
+        What all ranks pass adds up to the gradients of all their batches. All ranks must call this method, before
+        `load_state` and the first step. This one runs the module without DDP or DeepSpeed, and keeps one gradient at a
+        time.
+        """
+
+        def consume(name: str, parameter: Tensor) -> None:
+            visit(name, parameter.grad, 0)
+            parameter.grad = None
+
+        with ExitStack() as hooks:
+            for name, parameter in self.module.named_trainable_parameters():
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_post_accumulate_grad_hook(partial(consume, name)))
+            with forward_context:
+                sums = self.module(batch)
+            sums[0].backward()
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
         """Returns the context of gradient accumulation for one forward and backward pass.

@@ -17,7 +17,7 @@ import io
 import os
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from types import ModuleType
@@ -33,7 +33,7 @@ from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import Piece, check_weight_shapes, read_range, restore_weights, select_rank_pieces
-from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
@@ -164,6 +164,26 @@ class DeepspeedStrategy(Strategy):
     def backward(self, loss: Tensor) -> None:
         """Adds the gradients of a loss to those of the step. The caller has already scaled the loss."""
         self._get_engine().backward(loss, scale_wrt_gas=False)
+
+    def inspect_gradients(
+        self, batch: PackedBatch, forward_context: AbstractContextManager[None], visit: GradientVisitor
+    ) -> None:
+        """In stage 3, passes each gradient to `visit` before DeepSpeed reduces it, then resets the accumulation."""
+        if self._stage < 3:
+            assert self._engine is None, "the engine would reduce the gradients"
+            super().inspect_gradients(batch, forward_context, visit)
+            return
+        with ExitStack() as hooks, self.accumulate(last=False):  # the last micro-batch would offload its gradients
+            for name, parameter in self.module.named_trainable_parameters():
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_hook(lambda gradient, name=name: visit(name, gradient, 0)))
+            with forward_context:
+                sums = self.compute_loss(batch)
+            self.backward(sums[0])
+        zero = self._get_engine().optimizer
+        zero.zero_grad()  # the next micro-batch is the first of a step again
+        zero.grad_partitions_flat_buffer.zero_()
+        zero.empty_partition_cache()  # `load_state` does not update gathered weights
 
     def compute_grad_norm(self) -> Tensor:
         """Returns the global norm of the gradients, or infinity if it is not finite."""

@@ -39,7 +39,7 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.load import FrozenModel
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.state import EMA, Piece, State, collect_state, get_shape, read_range, restore_state
-from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.training.strategies.sharded_optimizer import ParameterShard, ShardedOptimizer
 from raylm.utils.dtypes import DTYPES
 
@@ -152,6 +152,18 @@ class FsdpStrategy(Strategy):
         """Calls a function through `LossModule.call`, for which FSDP gathers weights as for a forward pass."""
         self.module.call(function)
         _reshard(self._kept_gathered)
+
+    def inspect_gradients(
+        self, batch: PackedBatch, forward_context: AbstractContextManager[None], visit: GradientVisitor
+    ) -> None:
+        """Passes this rank's rows of the gradients of all ranks to `visit`, and deletes them."""
+        with forward_context:
+            sums = self.module(batch)
+        sums[0].backward()
+        for name, parameter in self.module.named_trainable_parameters():
+            if parameter.grad is not None and self.rank < self._num_shards:
+                visit(name, parameter.grad.to_local(), self._find_shard_start(parameter))
+            parameter.grad = None
 
     def optimizer_step(self) -> None:
         """Updates the weights and deletes the gradients."""

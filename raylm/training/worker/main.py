@@ -68,10 +68,16 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
         yield rollouts
         if config.data.has_evaluation and not run.job.replay:
             measures.append(rollouts.evaluate)
+    lisa = None
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
 
-        yield Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+        yield lisa
+    if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
+        from raylm.training.callbacks.gradient_check import GradientCheck
+
+        yield GradientCheck(lisa)
     if config.objective.spec.needs_reference and not data.session:
         from raylm.training.callbacks.reference import Reference
 

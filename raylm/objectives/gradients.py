@@ -1,0 +1,214 @@
+"""Computes the gradients of a short test row in a chosen way, and reduces them to sketches that can be compared.
+
+training/callbacks/gradient_check.py decides which ways to compare. Two full sets of gradients would need more memory
+than a step, so each gradient G is reduced to the sketch L^T G R, where L and R are fixed matrices of random signs. A
+sketch is linear in G: the sketches of sequences and of shards can be added, and the distance between two sketches
+estimates the distance between their gradients, within about a quarter.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from raylm.data.batching.batch import PackedBatch, collate
+from raylm.data.schema import IGNORE_INDEX
+from raylm.models.prepare import find_dropout_rates
+from raylm.models.structure import get_decoder_blocks, get_output_layer, unwrap_model
+from raylm.objectives.base import compute_sequence_log_probs
+from raylm.objectives.cross_entropy import next_token_loss
+from raylm.objectives.module import LossModule
+from raylm.objectives.sft import SftObjective
+
+if TYPE_CHECKING:
+    from bitsandbytes.nn import Linear4bit
+    from transformers import PreTrainedModel
+
+MAX_PROBE_TOKENS = 256
+"""Length of the test row. Its longest sequence spans two tiles of an attention kernel, which have up to 128 tokens."""
+SKETCH_SIZE = 32
+"""Number of rows and of columns of a sketch."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComputePath:
+    """A way to compute gradients. The defaults are the plain way. A field that is True keeps what the run has."""
+
+    attention: str = "eager"
+    """Name of the implementation in transformers."""
+    packs_sequences: bool = False
+    shares_prompts: bool = False
+    fuses_loss: bool = False
+    compiles: bool = False
+    checkpoints_all: bool = False
+    """False: the last block with gradient checkpointing runs without it. Without any checkpointing, autograd would
+    store a converted copy of each weight, which a step does not. A fault shows in one block too."""
+    all_4bit_kernels: bool = False
+    """False: the last block dequantizes its 4-bit weights and multiplies with PyTorch. The reason is the same."""
+    perturbs: bool = False
+    """Whether the embeddings get an error of the size of one rounding, which changes all later roundings."""
+
+
+class GradientSketches:
+    """The sums of the sketches of the gradients that were added."""
+
+    def __init__(self, names: Sequence[str], device: torch.device) -> None:
+        self._indices = {name: index for index, name in enumerate(names)}
+        self._signs: dict[tuple[int, int, torch.device], Tensor] = {}
+        self.values = torch.zeros(len(names), SKETCH_SIZE, SKETCH_SIZE, device=device)
+        """(parameters, SKETCH_SIZE, SKETCH_SIZE) fp32, in the order of `names`."""
+
+    def add(self, name: str, gradient: Tensor, start: int) -> None:
+        """Adds a gradient, or some of its rows. start: index of their first element in the parameter."""
+        if not gradient.numel():
+            return
+        num_columns = gradient.shape[-1] if gradient.ndim > 1 else 1
+        matrix = gradient.detach().reshape(-1, num_columns).float()
+        left = self._get_signs(len(matrix), 1 + start, matrix.device)
+        right = self._get_signs(num_columns, 0, matrix.device)
+        self.values[self._indices[name]].add_((left.t() @ matrix @ right).to(self.values.device))
+
+    def _get_signs(self, num_rows: int, seed: int, device: torch.device) -> Tensor:
+        """Returns random signs, (num_rows, SKETCH_SIZE) fp32. PyTorch's generators do not change."""
+        key = (num_rows, seed, device)
+        if key not in self._signs:
+            bits = np.random.default_rng(seed).integers(0, 2, (num_rows, SKETCH_SIZE), np.int8)
+            self._signs[key] = torch.from_numpy(2 * bits - 1).to(device).float()
+        return self._signs[key]
+
+
+def compare_sketches(names: Sequence[str], actual: Tensor, expected: Tensor, perturbed: Tensor) -> Tensor:
+    """Returns the differences that rounding does not explain, as fractions of the larger gradient, (parameters,).
+
+    actual, expected, perturbed: `GradientSketches.values`. The last two must be finite.
+    perturbed: computed like `expected`, but with other rounding errors. Twice their distance counts as rounding.
+
+    A missing gradient has the difference 1, a doubled one 0.5, and one that is not finite infinity.
+    """
+
+    def measure(sketches: Tensor) -> Tensor:
+        return sketches.double().flatten(1).norm(dim=1)
+
+    excess = (measure(actual - expected) - 2 * measure(perturbed - expected)).clamp(min=0)
+    # By chance, a parameter with few elements can have a gradient near 0, next to which any rounding is large.
+    norms = torch.maximum(measure(expected), _take_medians_over_blocks(names, measure(expected)))
+    sizes = excess / torch.maximum(norms, measure(actual)).clamp(min=torch.finfo(torch.float64).tiny)
+    return sizes.nan_to_num(nan=math.inf, posinf=math.inf)
+
+
+def _take_medians_over_blocks(names: Sequence[str], values: Tensor) -> Tensor:
+    """Returns for each parameter the median of the values of those whose names differ only in numbers."""
+    indices_by_kind = defaultdict(list)
+    for index, name in enumerate(names):
+        indices_by_kind[tuple(part for part in name.split(".") if not part.isdigit())].append(index)
+    medians = torch.empty_like(values)
+    for indices in indices_by_kind.values():
+        medians[indices] = values[indices].median()
+    return medians
+
+
+def make_probe_batches(vocab_size: int, max_tokens: int, *, seed: int, packs_sequences: bool) -> list[PackedBatch]:
+    """Returns a test row: three random sequences, of which the last two have a common prompt without labels.
+
+    max_tokens: limit for all of them together. They have at least 10.
+    packs_sequences: return one batch instead of one for each sequence.
+    """
+    rng = np.random.default_rng(seed)
+    num_tokens = min(max_tokens, MAX_PROBE_TOKENS)
+    first, prompt, long, short = (
+        rng.integers(0, vocab_size, max(2, int(fraction * num_tokens))).astype(np.int32)
+        for fraction in (0.15, 0.1, 0.45, 0.2)
+    )
+    sequences = [first, np.append(prompt, long), np.append(prompt, short)]
+    masks = [np.ones(len(first), bool), *(np.arange(len(ids)) >= len(prompt) for ids in sequences[1:])]
+    if packs_sequences:
+        return [replace(collate(sequences, masks), group_sizes=(1, 2))]
+    return [collate([ids], [mask]) for ids, mask in zip(sequences, masks, strict=True)]
+
+
+@contextmanager
+def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float, epsilon: float) -> Iterator[None]:
+    """Within the block, the module computes the summed cross-entropy in the way of `path`, without dropout and NEFTune.
+
+    The model is in training mode, because gradient checkpointing needs it, and because steps can then use the same
+    compiled blocks. epsilon: relative size of a rounding error.
+    """
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    model = unwrap_model(module.model)
+    text_config = model.config.get_text_config()
+    with ExitStack() as stack:
+
+        def override(owner: object, name: str, value: object) -> None:
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+        stack.callback(module.train, module.training)
+        module.train()
+        override(module, "training", False)  # only NEFTune reads it
+        for owner, name in find_dropout_rates(model):
+            override(owner, name, 0.0)
+        override(text_config, "_attn_implementation", path.attention)
+        override(module, "shares_prompts", path.shares_prompts)
+        if not path.compiles:
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        if not path.checkpoints_all:
+            blocks = [part for part in model.get_decoder().modules() if isinstance(part, GradientCheckpointingLayer)]
+            checkpointed = [block for block in blocks if block.gradient_checkpointing]
+            if checkpointed:
+                override(checkpointed[-1], "gradient_checkpointing", False)
+        if not path.all_4bit_kernels and any(hasattr(layer, "quant_state") for layer in model.modules()):
+            for layer in get_decoder_blocks(model)[-1].modules():
+                if hasattr(layer, "quant_state"):
+                    override(layer, "forward", partial(_multiply_dequantized, layer))
+        if path.perturbs:
+            stack.enter_context(model.get_input_embeddings().register_forward_hook(partial(_perturb, epsilon)))
+        is_sft = type(module.objective) is SftObjective
+        loss = partial(_compute_loss, fuses=path.fuses_loss, is_sft=is_sft, smoothing=label_smoothing if is_sft else 0)
+        stack.enter_context(module.override_objective(loss))
+        yield
+
+
+def _compute_loss(
+    model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, *, fuses: bool, is_sft: bool, smoothing: float
+) -> Tensor:
+    """Returns the summed cross-entropy, (1,). fuses: use the function of cross_entropy.py that the objective uses."""
+    if model.get_output_embeddings() is None:
+        # A new score head is 0, and would give the decoder no gradient. So the hidden states serve as logits.
+        labels = batch.labels.where(batch.labels == IGNORE_INDEX, batch.labels % hidden.shape[1])
+        loss = functional.cross_entropy(hidden.float(), labels, ignore_index=IGNORE_INDEX, reduction="sum")
+    elif not fuses:
+        head = get_output_layer(model)
+        logits = functional.linear(hidden, head.weight, head.bias).float()
+        if head.cap is not None:
+            logits = torch.tanh(logits / head.cap) * head.cap
+        loss = functional.cross_entropy(
+            logits, batch.labels, ignore_index=IGNORE_INDEX, reduction="sum", label_smoothing=smoothing
+        )
+    elif is_sft:
+        head = get_output_layer(model)
+        loss = next_token_loss(hidden, head, batch.labels, label_smoothing=smoothing, count=batch.loss_tokens)
+    else:
+        loss = -compute_sequence_log_probs(model, hidden, batch)[0].sum()
+    return torch.stack([loss])  # FSDP warns of views
+
+
+def _multiply_dequantized(layer: "Linear4bit", inputs: Tensor) -> Tensor:
+    from bitsandbytes.functional import dequantize_4bit
+
+    weight = dequantize_4bit(layer.weight.data, layer.quant_state).to(inputs.dtype)
+    bias = None if layer.bias is None else layer.bias.to(inputs.dtype)
+    return functional.linear(inputs, weight, bias).to(inputs.dtype)
+
+
+def _perturb(epsilon: float, embedding: nn.Module, inputs: tuple[Tensor, ...], embedded: Tensor) -> Tensor:
+    errors = np.random.default_rng(0).uniform(-epsilon, epsilon, embedded.shape).astype(np.float32)
+    return embedded * (1 + torch.from_numpy(errors).to(embedded.device))

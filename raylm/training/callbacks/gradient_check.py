@@ -1,0 +1,220 @@
+"""Checks the gradients on the run's own device, before the first step.
+
+`verify_model_outputs` checks the forward pass of every model. A fast kernel can pass it and still have a wrong backward
+pass, and the loss of such a run usually still falls. So a short row is computed in the way of the run and in the plain
+way (objectives/gradients.py).
+
+The difference that rounding alone causes depends on the model. It is measured, by computing the plain way again with
+other rounding errors. Rounding can also change the expert of a token, which is rare and has a large effect. So a
+difference counts only if the same parameter has it in several rows. A run without differences computes only one row.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from raylm.errors import ModelError
+from raylm.models.structure import unwrap_model
+from raylm.objectives.gradients import (
+    ComputePath,
+    GradientSketches,
+    compare_sketches,
+    follow_path,
+    make_probe_batches,
+)
+from raylm.objectives.module import list_attention_fallbacks
+from raylm.objectives.roles import make_policy_use
+from raylm.training.callbacks.base import Callback, Run
+from raylm.training.strategies.sequence_parallel import split_micro_batches
+from raylm.utils.device import autocast
+from raylm.utils.dtypes import DTYPES
+
+if TYPE_CHECKING:
+    from raylm.training.callbacks.lisa import Lisa
+
+logger = logging.getLogger(__name__)
+
+GRADIENT_TOLERANCE = {"fp32": 0.01, "bf16": 0.1, "fp16": 0.05}
+"""Relative difference above which the check warns. Calibrated on CPUs, so it stops no run."""
+GROSS_DIFFERENCE = 0.3
+"""Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
+NUM_PROBE_ROWS = 3
+_SKIP = "training.check_gradients=false skips this check."
+
+
+@dataclass(frozen=True, slots=True)
+class GradientDifference:
+    """The largest relative difference between two sets of gradients, and the name of the parameter that has it."""
+
+    size: float
+    parameter: str
+
+
+class GradientCheck(Callback):
+    """Compares the gradients of the run with plain ones. It must start before callbacks that run the model or load a
+    checkpoint."""
+
+    def __init__(self, lisa: "Lisa | None" = None) -> None:
+        """lisa: selects the blocks whose gradients are compared. Those of all blocks would not fit into memory."""
+        self._lisa = lisa
+
+    def start(self, run: Run) -> None:
+        """Warns of a small difference. After a gross one, selects a slower way if the settings allow it.
+
+        Raises ModelError on all ranks if they do not.
+        """
+        if run.is_over:
+            return
+        run.show("checking the gradients")
+        started = time.perf_counter()
+        if self._lisa:
+            run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa_or_default.interval_steps))
+        probe = _GradientProbe(run)
+        path = _get_path(run)
+        difference = probe.compare(path)
+        if difference is None:
+            _warn(run, f"the gradients were not checked: those of the test row are not finite in {run.precision}")
+        elif difference.size > GROSS_DIFFERENCE:
+            _replace_path(run, probe, path, difference)
+        elif difference.size > GRADIENT_TOLERANCE[run.precision]:
+            advice = "If the loss looks wrong, compare some steps with model.attention=eager"
+            _warn(run, f"{_describe(difference)}. This can be rounding, so training continues. {advice}")
+        else:
+            logger.info("the gradients agree with those of eager attention (%.1f s)", time.perf_counter() - started)
+
+
+class _GradientProbe:
+    """Compares the gradients of test rows with plain ones. All ranks make the same calls, with the same results."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        trainable = run.strategy.module.named_trainable_parameters()
+        self._names = [name for name, parameter in trainable if parameter.requires_grad]
+        self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
+
+    def compare(self, path: ComputePath) -> GradientDifference | None:
+        """Returns the difference of the gradients of a path. None if an overflow prevents the comparison."""
+        tolerance = GRADIENT_TOLERANCE[self._run.precision]
+        may_overflow = self._run.precision == "fp16"  # a step would lower the loss scale
+        sizes = torch.full((len(self._names),), math.inf, dtype=torch.float64)
+        for row in range(NUM_PROBE_ROWS):
+            actual = self._sketch(path, row)
+            expected = self._get_plain_sketches(row, perturbs=False)
+            perturbed = expected
+            if compare_sketches(self._names, actual, expected, expected).max() > tolerance:
+                perturbed = self._get_plain_sketches(row, perturbs=True)
+            if not (expected + perturbed).isfinite().all() or (may_overflow and not actual.isfinite().all()):
+                return None
+            sizes = sizes.minimum(compare_sketches(self._names, actual, expected, perturbed))
+            if sizes.max() <= tolerance:
+                break
+        return GradientDifference(float(sizes.max()), self._names[int(sizes.argmax())])
+
+    def passes(self, path: ComputePath) -> bool:
+        """Returns whether a path is far from a gross difference, so that chance cannot make a faulty one pass."""
+        try:
+            difference = self.compare(path)
+        except ModelError:  # `segments` does not support the model's arguments
+            return False
+        return difference is not None and difference.size <= GROSS_DIFFERENCE / 2
+
+    def _get_plain_sketches(self, row: int, *, perturbs: bool) -> Tensor:
+        if (row, perturbs) not in self._plain_sketches:
+            self._plain_sketches[row, perturbs] = self._sketch(ComputePath(perturbs=perturbs), row)
+        return self._plain_sketches[row, perturbs]
+
+    def _sketch(self, path: ComputePath, row: int) -> Tensor:
+        """Returns the sketches of the gradients, summed over the ranks, on the CPU. Each rank has the same row."""
+        run = self._run
+        strategy = run.strategy
+        vocab_size = unwrap_model(strategy.module.model).config.get_text_config().vocab_size
+        max_tokens = run.config.data.max_seq_len
+        batches = make_probe_batches(vocab_size, max_tokens, seed=row, packs_sequences=path.packs_sequences)
+        if path.attention != "eager":  # which does not support sequence parallelism
+            batches = split_micro_batches(batches, strategy.sequence_group)
+        sketches = GradientSketches(self._names, strategy.device)
+        epsilon = torch.finfo(DTYPES[run.precision]).eps
+        with follow_path(strategy.module, path, label_smoothing=run.config.loss.label_smoothing, epsilon=epsilon):
+            for batch in batches:
+                forward_context = autocast(run.precision, strategy.device)
+                strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)
+        return strategy.sum_over_ranks(sketches.values).cpu()
+
+
+def _get_path(run: Run) -> ComputePath:
+    """Returns the way in which the steps of a run compute gradients."""
+    module = run.strategy.module
+    return ComputePath(
+        attention=unwrap_model(module.model).config.get_text_config()._attn_implementation,
+        packs_sequences=make_policy_use(run.config).packs_sequences,
+        shares_prompts=module.shares_prompts,
+        fuses_loss=True,
+        compiles=True,  # PyTorch also compiles flex_attention
+        checkpoints_all=True,
+        all_4bit_kernels=True,
+    )
+
+
+def _replace_path(run: Run, probe: _GradientProbe, path: ComputePath, difference: GradientDifference) -> None:
+    """Selects a slower path whose gradients are right. Raises ModelError if the settings allow none."""
+    module = run.strategy.module
+    model = unwrap_model(module.model)
+    problem = _describe(difference)
+    attention = path.attention.removeprefix("raylm_")
+    unshared = replace(path, shares_prompts=False)
+    if path.shares_prompts and probe.passes(unshared):
+        _warn(run, f"with shared prompts, {problem}: the run computes the prompt of each completion instead")
+        module.shares_prompts = False
+        return
+    for fallback in list_attention_fallbacks(model):
+        if fallback == path.attention or not probe.passes(replace(unshared, attention=fallback)):
+            continue
+        right_name = fallback.removeprefix("raylm_")
+        if run.config.model.attention != "auto":
+            remedy = f"Set model.attention={right_name}"
+            if run.strategy.sequence_group:
+                remedy += " and training.sequence_parallel_size=1"
+            raise ModelError(f"model.attention={attention}", f"{problem}.", f"{remedy}. {_SKIP}")
+        _warn(run, f"with {attention} attention, {problem}: the run uses {right_name} attention instead")
+        model.config.get_text_config()._attn_implementation = fallback
+        module.shares_prompts = False
+        return
+    for setting, without_it, remedy in _list_suspects(run, path):
+        if probe.passes(without_it):
+            raise ModelError(setting, f"{problem}.", f"{remedy} {_SKIP}")
+    remedy = "No single setting explains it. Try training.precision=fp32 with model.attention=eager."
+    raise ModelError(run.config.model.path, f"{problem}.", f"{remedy} {_SKIP}")
+
+
+def _list_suspects(run: Run, path: ComputePath) -> Iterator[tuple[str, ComputePath, str]]:
+    """Yields each setting other than the attention that can cause wrong gradients, the path without it, and advice."""
+    training = run.config.training
+    if training.compile:
+        yield "training.compile", replace(path, compiles=False), "Set training.compile=false."
+    if training.gradient_checkpointing:
+        remedy = "Set training.gradient_checkpointing=false."
+        yield "training.gradient_checkpointing", replace(path, checkpoints_all=False), remedy
+    if run.config.method.quantized:
+        yield "training.method=qlora", replace(path, all_4bit_kernels=False), "Set training.method=lora."
+    remedy = "The fused cross-entropy is wrong on this device. Try another training.precision."
+    yield f"training.precision={run.precision}", replace(path, fuses_loss=False), remedy
+    if path.packs_sequences:
+        yield "data.packing", replace(path, packs_sequences=False), make_policy_use(run.config).packing_remedy
+
+
+def _describe(difference: GradientDifference) -> str:
+    return (
+        f"the gradient of {difference.parameter} differs by {difference.size:.0%} from that of eager attention with "
+        "plain cross-entropy"
+    )
+
+
+def _warn(run: Run, message: str) -> None:
+    if run.strategy.rank == 0:
+        logger.warning("%s", message)

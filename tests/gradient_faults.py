@@ -1,0 +1,66 @@
+"""Faults for the gradient check: attention whose outputs are right and whose gradients are wrong."""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from logging.handlers import BufferingHandler
+from typing import Any
+from unittest import mock
+
+from torch import Tensor
+
+from raylm.models.attention import packed
+
+AGREE = "the gradients agree"
+"""Start of the message of a check that finds nothing."""
+
+
+def scale_gradient(tensor: Tensor, factor: float) -> Tensor:
+    """Returns the same values, through which the gradient is multiplied by a factor."""
+    return tensor.detach() + factor * (tensor - tensor.detach())
+
+
+def _scale_queries(
+    factor: float, attend: Callable[..., Any], module: Any, query: Tensor, *more: Any, **options: Any
+) -> Any:
+    return attend(module, scale_gradient(query, factor), *more, **options)
+
+
+def _detach_keys(
+    attend: Callable[..., Any], module: Any, query: Tensor, key: Tensor, *more: Any, **options: Any
+) -> Any:
+    return attend(module, query, scale_gradient(key, 0), *more, **options)
+
+
+def _leak(attend: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """The backward pass ignores the boundaries of the sequences."""
+    right, _ = attend(*arguments, **options)
+    leaky, _ = attend(*arguments, **options | {"cu_seq_lens_q": None, "continues": None})
+    return right.detach() + (leaky - leaky.detach()), None
+
+
+FAULTS: dict[str, Callable[..., Any]] = {"scale": partial(_scale_queries, 2), "leak": _leak, "missing": _detach_keys}
+_SMALL_FAULTS = {"small": partial(_scale_queries, 1.1)}
+
+
+def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
+    """Within the block, runs that start have a fault in `segments` or `varlen`. fault: a key of FAULTS, or `small`."""
+    name = f"{attention}_attention"
+    return mock.patch.object(packed, name, partial((FAULTS | _SMALL_FAULTS)[fault], getattr(packed, name)))
+
+
+@contextmanager
+def record_messages() -> Iterator[list[str]]:
+    """Yields a list that has the log messages of the gradient check after the block. Works outside of pytest too."""
+    logger = logging.getLogger("raylm.training.callbacks.gradient_check")
+    handler = BufferingHandler(capacity=100)
+    messages: list[str] = []
+    level = logger.level
+    logger.setLevel(logging.INFO)
+    try:
+        with mock.patch.object(logger, "handlers", [handler]), mock.patch.object(logger, "propagate", False):
+            yield messages
+    finally:
+        logger.setLevel(level)
+        messages += [record.getMessage() for record in handler.buffer]

@@ -1,0 +1,167 @@
+"""The gradient check, turned on for CPUs. tests/gpu has it with the attention of GPUs."""
+
+import pkgutil
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from raylm.config.train import TrainConfig
+from raylm.errors import ModelError
+from raylm.models.attention import packed
+from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages, scale_gradient
+from tests.models import test_families as families
+from tests.ranks import Ranks, train_rank
+from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
+
+CHECK = "training.check_gradients=true"
+LISA = ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"]
+CHECKPOINTING = "training.gradient_checkpointing=true"
+ZERO3 = ["training.strategy=deepspeed", "deepspeed.stage=3"]
+SHARDED = {
+    "fsdp": ["training.strategy=fsdp"],
+    "zero3": ZERO3,
+    "sequence": ["training.strategy=fsdp", "training.sequence_parallel_size=2", "model.attention=segments"],
+}
+
+
+def _check(model: Path, folder: Path, *settings: str) -> list[str]:
+    """Starts a run, and ends it before its first step. Returns the messages of the check."""
+    rows = PairRows(4) if any("objective" in setting for setting in settings) else Rows()
+    with record_messages() as messages:
+        run_in_process(make_config(model, folder, *settings), rows, stop_after=0)
+    return messages
+
+
+def _assert_same_checkpoints(first: Path, second: Path) -> None:
+    [found, expected] = (read_checkpoint(max((folder / "checkpoints").glob("step-*"))) for folder in (first, second))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+def test_cpus_are_not_checked_by_default(tiny_model_dir: Path, tmp_path: Path) -> None:
+    assert _check(tiny_model_dir, tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        [
+            "training.method=lora",
+            "lora.dropout=0.5",
+            "loss.neftune_alpha=50",
+            "loss.label_smoothing=0.3",
+            CHECKPOINTING,
+        ],
+        [*LISA, "training.precision=bf16"],
+    ],
+    ids=["random", "lisa"],
+)
+def test_the_check_passes_and_changes_no_step(settings: list[str], tiny_model_dir: Path, tmp_path: Path) -> None:
+    with record_messages() as messages:
+        for value in ("true", "false"):
+            more = ["training.max_steps=2", f"training.check_gradients={value}"]
+            run_in_process(make_config(tiny_model_dir, tmp_path / value, *settings, *more), Rows())
+    assert [message.startswith(AGREE) for message in messages] == [True], messages
+    _assert_same_checkpoints(tmp_path / "true", tmp_path / "false")
+
+
+def test_rounding_that_changes_the_expert_of_a_token_raises_no_alarm(tmp_path: Path) -> None:
+    """In the first row, a router of this model differs by more than the tolerance."""
+    settings = {**families.FAMILIES["mixtral"].settings, "initializer_range": 0.1, "num_hidden_layers": 8}
+    families._model("mixtral", settings).save_pretrained(tmp_path / "model")
+    [message] = _check(tmp_path / "model", tmp_path / "run", CHECK, "training.precision=bf16")
+    assert message.startswith(AGREE)
+
+
+def test_a_small_difference_only_warns(tiny_model_dir: Path, tmp_path: Path) -> None:
+    with plant_fault("small", "segments"):
+        [message] = _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+    assert "training continues" in message
+
+
+def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Its weights are 0, so the objective gives the decoder no gradient."""
+    with plant_fault("missing", "segments"):
+        [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
+    assert message.endswith("the run uses eager attention instead")
+
+
+def test_prompts_are_not_shared_if_only_that_is_wrong(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def attend(module: Any, query: Any, *more: Any, right: Any = packed.segments_attention, **options: Any) -> Any:
+        return right(module, scale_gradient(query, 2 if "continues" in options else 1), *more, **options)
+
+    monkeypatch.setattr(packed, "segments_attention", attend)
+    [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=simpo", "model.attention=segments")
+    assert message.startswith("with shared prompts")
+
+
+@pytest.mark.parametrize(
+    ("function", "setting", "where"),
+    [
+        ("raylm.objectives.gradients.next_token_loss", CHECKPOINTING, "training.precision=fp32"),
+        ("transformers.modeling_utils.checkpoint", CHECKPOINTING, "training.gradient_checkpointing"),
+        ("bitsandbytes.matmul_4bit", "training.method=qlora", "training.method=qlora"),
+    ],
+)
+def test_the_error_names_the_setting(
+    function: str, setting: str, where: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = pkgutil.resolve_name(function)
+    monkeypatch.setattr(function, lambda *arguments, **options: scale_gradient(right(*arguments, **options), 2))
+    with pytest.raises(ModelError, match="check_gradients=false skips") as error:
+        _check(tiny_model_dir, tmp_path, CHECK, setting)
+    assert error.value.where == where
+
+
+def train_checked(
+    rank: int, world_size: int, config: TrainConfig, fault: str = "", start_from: Path | None = None
+) -> list[str]:
+    """Returns the messages of the check, or its error."""
+    start = 1 if start_from else 0
+    with plant_fault(fault, "segments") if fault else nullcontext(), record_messages() as messages:
+        try:
+            train_rank(rank, world_size, config, Rows(), start, start_from)
+        except ModelError as error:
+            return [str(error)]
+    return messages
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *SHARDED.values(),
+        ["training.strategy=ddp"],
+        ["training.strategy=deepspeed", "deepspeed.stage=2"],
+        pytest.param([*SHARDED["fsdp"], *LISA, CHECKPOINTING, "training.precision=bf16"], marks=pytest.mark.slow),
+        pytest.param([*SHARDED["fsdp"], "training.method=qlora"], marks=pytest.mark.slow),
+        pytest.param([*ZERO3, *LISA, CHECKPOINTING, "training.precision=bf16"], marks=pytest.mark.slow),
+        pytest.param([*ZERO3, "training.method=lora", "deepspeed.offload_optimizer=true"], marks=pytest.mark.slow),
+    ],
+    ids=lambda settings: "-".join(setting.partition("=")[2] for setting in settings),
+)
+def test_the_check_changes_no_step_of_two_ranks(
+    settings: list[str], pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """A run without the check is compared with one that has it from the start, and with one that resumes with it."""
+    common = [*settings, "cluster.num_workers=2", "training.max_steps=2", "checkpoint.interval_steps=1"]
+    pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path / "unchecked", *common))
+    first_checkpoint = min((tmp_path / "unchecked" / "checkpoints").glob("step-*"))
+    for name, start_from in (("checked", None), ("resumed", first_checkpoint)):
+        config = make_config(tiny_model_dir, tmp_path / name, *common, CHECK)
+        for [message] in pool.run(2, train_checked, config, "", start_from):
+            assert message.startswith(AGREE)
+        _assert_same_checkpoints(tmp_path / name, tmp_path / "unchecked")
+
+
+@pytest.mark.parametrize(("strategy", "fault"), list(zip(SHARDED, FAULTS, strict=True)))
+def test_all_ranks_stop_with_the_same_error(
+    strategy: str, fault: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    settings = [*SHARDED[strategy], "cluster.num_workers=2", "model.attention=segments", CHECK]
+    [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
+    assert first == second
+    assert "Set model.attention=eager" in first
