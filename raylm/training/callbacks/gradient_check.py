@@ -41,10 +41,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 GRADIENT_TOLERANCE = {"fp32": 0.01, "bf16": 0.1, "fp16": 0.05}
-"""Relative difference above which the check warns. Calibrated on CPUs, so it stops no run."""
+"""Relative difference above which the check warns. On a CPU in bf16, and before rounding is subtracted, SmolLM2-135M
+has 0.07, tiny dense models up to 0.07, and tiny models with experts up to 0.6."""
 GROSS_DIFFERENCE = 0.3
 """Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
 NUM_PROBE_ROWS = 3
+"""Number of rows in which a difference must occur."""
 _SKIP = "training.check_gradients=false skips this check."
 
 
@@ -86,7 +88,8 @@ class GradientCheck(Callback):
             advice = "If the loss looks wrong, compare some steps with model.attention=eager"
             _warn(run, f"{_describe(difference)}. This can be rounding, so training continues. {advice}")
         else:
-            logger.info("the gradients agree with those of eager attention (%.1f s)", time.perf_counter() - started)
+            seconds = time.perf_counter() - started
+            logger.info("the gradients agree with those of eager attention, within rounding (%.1f s)", seconds)
 
 
 class _GradientProbe:
