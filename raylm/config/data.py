@@ -22,7 +22,7 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
-_DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b")
+_DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*")
 
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
@@ -121,7 +121,8 @@ def _refuse_objects(value: ValueT) -> ValueT:
     """Raises ValueError for an object among datasets. pydantic would take the columns of a data frame for paths."""
     sources = value if isinstance(value, list | tuple) else [value]
     paths = [source.get("path") for source in sources if isinstance(source, Mapping)]
-    for candidate in (value, *sources, *paths):
+    has_paths = any(isinstance(path, str) for path in paths)  # then, other keys are mistakes
+    for candidate in (*sources, *paths) if has_paths else (value, *sources, *paths):
         if is_data_object(candidate):
             kind = find_object_type(candidate) or "list of rows"
             hint = "" if find_object_type(candidate) else ". If it is a list of datasets, each needs the key `path`"

@@ -9,6 +9,7 @@ import hashlib
 import json
 import logging
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -68,7 +69,8 @@ class Cache:
         return sorted(entry.base_name for entry in entries if entry.is_file and not entry.base_name.startswith("."))
 
     def read(self, name: str) -> bytes | None:
-        """Returns the content of a file. None if it is absent, and after a warning if it is damaged or unreadable."""
+        """Returns the content of a file. None if it is absent, and after a warning if it is unreadable or damaged.
+        Deletes a damaged file."""
         filesystem, folder = self._open()
         try:
             with filesystem.open_input_stream(f"{folder}/{name}", compression=None) as stream:
@@ -81,6 +83,8 @@ class Cache:
         content: bytes = stored[:-_CHECKSUM_BYTES]
         if stored[-_CHECKSUM_BYTES:] != _compute_checksum(name, content):
             logger.warning("%s/%s: is damaged, so it is made again", self.where, name)
+            with suppress(OSError):
+                filesystem.delete_file(f"{folder}/{name}")
             return None
         return content
 
@@ -95,12 +99,6 @@ class Cache:
             else:
                 Path(folder).mkdir(parents=True, exist_ok=True)
                 write_atomically(Path(folder) / name, stored)
-
-    def delete(self, name: str) -> None:
-        """Deletes a file. Raises OSError."""
-        with as_os_error():
-            filesystem, folder = self._open()
-            filesystem.delete_file(f"{folder}/{name}")
 
     def _open(self) -> tuple["FileSystem", str]:
         """Returns the file system, and the folder in it."""

@@ -65,7 +65,7 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
-from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -212,7 +212,7 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
         return config
     folder = Path(config.model).expanduser()
     files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if is_current_run_config(path)]
-    data_config = load_config(TrainConfig, files[0]).data if files else None
+    data_config = RunDir(files[0].parent).find_copies(load_config(TrainConfig, files[0])).data if files else None
     if data_config and not data_config.eval and not config.rewards:
         held_out = files[0].parent / HELD_OUT
         if held_out.is_file():

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -19,6 +18,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.formats.images import as_content_parts, load_message_images
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, RowProblem, as_row_problem
+from raylm.data.sources.copies import strip_digest
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
@@ -193,7 +193,7 @@ class BatchGenerator:
             number = raw.index if raw.index >= 0 else None
             row = _PendingRow(
                 id=path if number is None else f"{path}:{number}",
-                seed_key=f"{file}:{Path(path).name}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
+                seed_key=f"{file}:{strip_digest(path)}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
                 location=format_position(self._files[file].path, raw.index, raw.line),
                 source_fields={"file": path, "row": number},
             )

@@ -14,7 +14,7 @@ from raylm.config.base import flatten
 from raylm.config.trainer import ScheduleConfig
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, check_fingerprint
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, WINDOWS, check_fingerprint
 from raylm.runs.run_dir import RunDir
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 _AGENT_SETTINGS = ("rollout.agent", "rollout.environment")
 _REWARDS = "rollout.rewards"
-_ROLLOUT_KEYS = (CONTENT, ROWS, TOKENS, "model.rope", "training.global_batch_size", "rollout.")
+_ROLLOUT_KEYS = (CONTENT, ROWS, TOKENS, WINDOWS, "model.rope", "training.global_batch_size", "rollout.")
 """Prefixes of the keys of an identity that determine what a generation batch contains."""
 
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from raylm.config.data import SourceConfig
 from raylm.config.load import RUN_MARKER, has_former_settings, read_yaml, to_yaml
 from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
@@ -31,7 +32,7 @@ from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.utils.cluster import is_ray_job
 from raylm.utils.files import write_atomically
-from raylm.utils.filesystem import format_path, get_scheme, join_url
+from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.utils.locks import lock_file
 from raylm.utils.urls import hide_secrets
 
@@ -88,7 +89,7 @@ class RunDir:
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
     windows = _Path("windows")
-    """Folder with the counts and the rejected rows of the windows that were read during the training."""
+    """Folder with the counts, rejected rows and digests of the windows that were read during the training."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per generation batch."""
     completions = _Path("sample-completions.jsonl")
@@ -113,6 +114,18 @@ class RunDir:
     def copies(self) -> CopyFolder:
         """The folder `datasets`, which is in the object storage if the run has a URI."""
         return CopyFolder(self.datasets, self.uri and join_url(self.uri, COPIES_FOLDER))
+
+    def find_copies(self, config: TrainConfig) -> TrainConfig:
+        """Returns stored settings of this run with the present paths of its copies, because the run may have moved."""
+
+        def locate(source: SourceConfig) -> SourceConfig:
+            path = self.datasets.absolute() / get_basename(source.path)
+            return (
+                source.model_copy(update={"path": str(path)}) if find_digest(source.path) and path.is_file() else source
+            )
+
+        sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
+        return config.model_copy(update={"data": config.data.model_copy(update=sources)})
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""

@@ -1,29 +1,28 @@
 """Copies the datasets of a run that are Python objects into its folder `datasets`, before the run starts.
 
-A new copy replaces no file (data/sources/copies.py), so a start that is refused only has to delete it again.
-`begin_run` deletes the copies of a run that is overwritten. The attempts in a checkpoint name the copies that have led
-to it, so a resumed run finds them also on another machine, or in the directory of another run.
+A new copy replaces no file (data/sources/copies.py), so a refused start cannot damage a run. It keeps its copies,
+whose lines its error may name. `begin_run` deletes them, and those of a run that is overwritten. The attempts in a
+checkpoint name the copies that have led to it, so a resumed run finds them also on another machine, or in the directory
+of another run.
 """
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, find_size
 from raylm.data.sources.objects import DataObject, LoadedConfig
-from raylm.errors import CheckpointError, RaylmError
-from raylm.runs.attempts import read_attempts
-from raylm.runs.run_dir import MARKER, RunDir, open_run_dir
+from raylm.errors import CheckpointError
+from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume import find_resumed_attempt
 from raylm.training.run import TrainResult, run_training
 from raylm.utils.filesystem import format_path, get_basename
-from raylm.utils.locks import lock_file
 
 if TYPE_CHECKING:
     from raylm.training.callbacks import Callback
@@ -40,46 +39,52 @@ def run_with_objects(
         pickle_callbacks(callbacks)
         check_run(config)
 
+    start_time = time.time()
     loaded.check_without_rows(check)
-    with copy_into_run(loaded) as config:
-        return run_training(config, callbacks, may_use_driver=may_use_driver)
+    return run_training(copy_into_run(loaded), callbacks, may_use_driver=may_use_driver, start_time=start_time)
 
 
-@contextmanager
-def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> Iterator[TrainConfig]:
-    """Yields the configuration with the paths of copies, for a block that trains. Raises RaylmError.
+def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
+    """Returns the configuration with the paths of copies. Raises RaylmError.
 
     A resumed run does not execute a lazy object again, and requires the same rows from all others.
     """
     if not loaded.objects:
-        yield loaded.config
-        return
+        return loaded.config
     config = make_paths_absolute(loaded.config)
     max_rows = count_needed_rows(config.data.max_rows, config.data.sample)
     copies: dict[DataObject, Copy] = {}
-    try:
-        with open_run_dir(config) as run:
-            attempt = find_resumed_attempt(config, run)
-            earlier = attempt.load_config().data if attempt else None
-            for data_object in loaded.objects:
-                earlier_path = _find_earlier_copy(data_object, earlier, max_rows) if earlier else None
-                copy = _reuse_copy(data_object, earlier_path, run) if earlier_path else None
-                copies[data_object] = copy or run.copies.copy_object(data_object, max_rows=max_rows)
-                if earlier_path:
-                    _check_same_rows(data_object, copies[data_object], earlier_path)
-        yield loaded.with_paths({data_object: copy.path for data_object, copy in copies.items()})
-    except BaseException:
-        if new_paths := [copy.path for copy in copies.values() if copy.is_new]:
-            _delete_unless_started(run, new_paths)
-        raise
+    with open_run_dir(config) as run:
+        attempt = find_resumed_attempt(config, run)
+        earlier = attempt.load_config().data if attempt else None
+        for data_object in loaded.objects:
+            earlier_path = _find_earlier_copy(data_object, earlier, config.data) if earlier else None
+            copy = _reuse_copy(data_object, earlier_path, run) if earlier_path else None
+            copies[data_object] = copy or run.copies.copy_object(data_object, max_rows=max_rows)
+            if earlier_path:
+                _check_same_rows(data_object, copies[data_object], earlier_path, run)
+    if config.checkpoint.mirror and not run.uri and any(data_object.is_lazy for data_object in loaded.objects):
+        logger.warning(
+            "checkpoint.mirror does not get the rows in %s. To resume on another machine, copy this folder too, or "
+            "use run.storage_path.",
+            run.datasets,
+        )
+    return loaded.with_paths({data_object: copy.path for data_object, copy in copies.items()})
 
 
-def _find_earlier_copy(data_object: DataObject, earlier: DataConfig, max_rows: int | None) -> str | None:
-    """Returns the copy that the resumed run had in the place of an object. None if it had a file or nothing there."""
-    sources = earlier.eval if data_object.setting == "data.eval" else earlier.train
+def _find_earlier_copy(data_object: DataObject, earlier: DataConfig, current: DataConfig) -> str | None:
+    """Returns the copy that the resumed run had in the place of an object. None if it had a file or nothing there, or
+    other evaluation sets, whose positions then mean nothing."""
+    is_evaluated = data_object.setting == "data.eval"
+    if is_evaluated and [source.name for source in earlier.eval] != [source.name for source in current.eval]:
+        return None
+    sources = earlier.eval if is_evaluated else earlier.train
     if data_object.index >= len(sources) or not find_digest(sources[data_object.index].path):
         return None
-    if data_object.is_lazy and max_rows != count_needed_rows(earlier.max_rows, earlier.sample):
+    had_same_limit = count_needed_rows(current.max_rows, current.sample) == count_needed_rows(
+        earlier.max_rows, earlier.sample
+    )
+    if data_object.is_lazy and not had_same_limit:
         problem = f"was copied with data.max_rows={earlier.max_rows or 'null'} and data.sample={earlier.sample:g}."
         raise CheckpointError(data_object.where, problem, "Restore these settings to resume the run.")
     return sources[data_object.index].path
@@ -97,23 +102,16 @@ def _reuse_copy(data_object: DataObject, earlier_path: str, run: RunDir) -> Copy
     else:
         logger.warning("%s is executed again, because %s is missing", data_object.where, format_path(earlier_path))
         return None
-    logger.info("%s is not executed again: resuming with its rows in %s", data_object.where, format_path(copy.path))
+    logger.warning("%s is not executed again: resuming with its rows in %s", data_object.where, format_path(copy.path))
     return copy
 
 
-def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str) -> None:
+def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str, run: RunDir) -> None:
     if find_digest(copy.path) != find_digest(earlier_path):
+        if copy.is_new:
+            run.copies.delete(get_basename(copy.path))
         problem = (
             f"has other rows, or another order, than the run to resume, whose copy is {format_path(earlier_path)}."
         )
         remedy = "Pass the same rows or the path of this copy, or start a new run."
         raise CheckpointError(data_object.where, problem, remedy)
-
-
-def _delete_unless_started(run: RunDir, paths: list[str]) -> None:
-    """Deletes the copies that no attempt names. If another process has locked the run, it may be using them."""
-    with suppress(RaylmError), lock_file(run.path / MARKER):  # the error that has ended the run is the important one
-        settings = repr([attempt.settings["data"] for attempt in read_attempts(run.path)])
-        for name in map(get_basename, paths):
-            if name not in settings:
-                run.copies.delete(name)

@@ -6,18 +6,19 @@ so all windows are read once, which fills the cache.
 
 import json
 import logging
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
-from raylm.config.objective import SUPERVISED
+from raylm.config.objective import ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.batching.split import HeldOutRows, select_held_out, write_held_out
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
-from raylm.data.tokenization.report import FIX_ROW, DataReport
+from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
 from raylm.errors import DataError
@@ -30,9 +31,6 @@ from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
-
-EXECUTION_NAME = "raylm-train"
-"""Name of the executions of Ray Data that tokenize training rows, in the dashboard."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +49,8 @@ class PreparedData:
     """The order of data with several windows. That of a single window is planned by each run that uses it."""
     order_key: str = ""
     """Digest of the settings that determine `order`."""
+    digests: tuple[str, ...] = ()
+    """With several windows, the digest of the tokens of each one that was read."""
     evaluation: tuple[TokenTable, BatchOrder] | None = None
     """The evaluation rows and their order, in which each epoch is one of the evaluation sets."""
     prompts: TokenTable | None = None
@@ -87,10 +87,11 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         scratch=scratch,
         prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
     )
-    reader = WindowReader(dataset, EXECUTION_NAME)
+    reader = open_reader(config, dataset)
     window, report = reader.read(0)
     report.write_rejected(folder / REJECTED_FILE)
-    check_window(config, report)
+    _check_window(config, report)
+    report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
     held_out = None
     if data_config.eval_ratio:
@@ -113,12 +114,19 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     return _add_evaluation(config, data, eval_table, np.zeros(len(eval_table.lengths), np.int32))
 
 
-def check_window(config: TrainConfig, report: DataReport, remedy: str = FIX_ROW) -> None:
-    """Raises DataError for the rows of a window that stop a run, whatever the other windows contain. remedy: for a
-    malformed row."""
+def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background: bool = False) -> WindowReader:
+    """Returns the reader of the training rows. is_background: whether workers train at the same time."""
+    mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
+    wrong_kinds = {
+        kind: f"is a row of another kind: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch
+    }
+    return WindowReader(dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds)
+
+
+def _check_window(config: TrainConfig, report: DataReport) -> None:
+    """Raises DataError for the rows of a window that stop a run, whatever the other windows contain."""
     report.check_unused_content()
-    report.check_malformed(config.data.on_bad_row, remedy)
-    report.check_kind("data.train", config.objective)
+    report.check_malformed(config.data.on_bad_row)
 
 
 def remove_held_out(
@@ -151,6 +159,7 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
     report = data.report
     scale = 1 + (num_windows - 1) * report.sequences / max(1, len(data.table.lengths))
     order = estimate_order(config, data.table, num_windows=num_windows, scale=scale)
+    digests = [data.table.compute_digest()]
     if order is None:
         logger.info(
             "data.train: reading all %s to count the steps. With training.max_steps in place of training.num_epochs, "
@@ -158,16 +167,18 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
             format_count(num_windows, "window"),
         )
         counter = StepCounter(config, data.table)
-        for number, (window, window_report) in enumerate(reader.read_all(first=1), 1):
-            window_report.write_rejected(folder / REJECTED_FILE, append=True)
-            check_window(config, window_report)
-            table, window_report = remove_held_out(window, window_report, data.held_out)
-            if number == 1:
-                warn_about_repeated_prompts(config, window_report)
-            counter.add(table)
-            report = report.add(window_report)
+        with closing(reader.read_all(first=1)) as windows:
+            for number, (window, window_report) in enumerate(windows, 1):
+                window_report.write_rejected(folder / REJECTED_FILE, append=True)
+                _check_window(config, window_report)
+                table, window_report = remove_held_out(window, window_report, data.held_out)
+                if number == 1:
+                    warn_about_repeated_prompts(config, window_report)
+                counter.add(table)
+                digests.append(table.compute_digest())
+                report = report.add(window_report)
         order = counter.build_order()
-    return replace(data, report=report, order=order, order_key=_compute_order_key(config))
+    return replace(data, report=report, order=order, order_key=_compute_order_key(config), digests=tuple(digests))
 
 
 def _compute_order_key(config: TrainConfig) -> str:

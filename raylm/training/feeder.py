@@ -7,11 +7,12 @@ window with it. A window depends only on its epoch and its number, so the feeder
 
 import asyncio
 import json
+import logging
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,14 +22,13 @@ from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.sampler import Window, WindowStart
 from raylm.data.batching.split import HeldOutRows
 from raylm.data.tokenization.report import DataReport, describe_bad_ratio
-from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader
+from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.training.datasets import (
-    EXECUTION_NAME,
     PreparedData,
-    check_window,
+    open_reader,
     remove_held_out,
     warn_about_repeated_prompts,
 )
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from ray import ObjectRef
     from ray.actor import ActorHandle
 
+logger = logging.getLogger(__name__)
+
 _NUM_KEPT = 3
 """Number of windows that the feeder keeps: the current one, the next one, and one for ranks that are behind."""
 _MAX_RETRIES = 3
@@ -52,6 +54,7 @@ class FeederJob:
     """What the feeder needs.
 
     first_report: the counts of the first window. None if the driver has already counted and checked all windows.
+    digests: see `PreparedData.digests`.
     """
 
     config: TrainConfig
@@ -59,6 +62,7 @@ class FeederJob:
     dataset: WindowedDataset
     held_out: HeldOutRows | None
     first_report: DataReport | None
+    digests: tuple[str, ...] = ()
 
 
 class WindowPlanner:
@@ -66,30 +70,58 @@ class WindowPlanner:
 
     def __init__(self, job: FeederJob) -> None:
         self._job = job
-        self._reader = WindowReader(job.dataset, EXECUTION_NAME, is_background=True)
+        self._reader = open_reader(job.config, job.dataset, is_background=True)
         self._reports = _read_reports(job.run.windows)
+        self._reported_parts = set(job.first_report.omitted if job.first_report else ())
+        self._has_reported_content = False
+        job.run.windows.mkdir(exist_ok=True)
 
     def prepare(self, epoch: int, number: int) -> Window:
-        """Returns a window. Raises DataError if a file has changed, and for rows that stop the run."""
+        """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
         table, report = remove_held_out(*self._reader.read(number), job.held_out)
         if job.first_report and number:
-            if number == 1 and number not in self._reports:
-                warn_about_repeated_prompts(job.config, report)
+            self._warn(number, report)
             self._save_report(number, report)
-        check_window(job.config, report, _SKIP_ROW)
+        report.check_malformed(job.config.data.on_bad_row, _SKIP_ROW)
         if job.first_report:
             reports = (report for earlier, report in self._reports.items() if earlier <= number)
             self._check_total(reduce(DataReport.add, reports, job.first_report))
+        self._check_unchanged(number, table.compute_digest())
         plan = get_packing_options(job.config).plan_window(table.lengths, table.weights, epoch=epoch, window=number)
         return Window(table, plan)
 
+    def _warn(self, number: int, report: DataReport) -> None:
+        """Logs what no earlier window has shown. Unused content does not stop the run here, because other `columns`
+        would need a new run."""
+        if number == 1 and number not in self._reports:
+            warn_about_repeated_prompts(self._job.config, report)
+        omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
+        self._reported_parts.update(omitted)
+        replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
+        if report.unused_content and not self._has_reported_content:
+            self._has_reported_content = True
+            error = report.unused_content[0].to_error()
+            logger.warning("%s: %s The run continues without this content.", error.where, error.problem)
+
     def _save_report(self, number: int, report: DataReport) -> None:
         folder = self._job.run.windows
-        folder.mkdir(exist_ok=True)
-        report.write_rejected(folder / f"{number:06d}-{REJECTED_FILE}")
+        rejected = folder / f"{number:06d}-{REJECTED_FILE}"
+        rejected.unlink(missing_ok=True)
+        report.write_rejected(rejected)
         write_atomically(folder / f"{number:06d}.json", json.dumps(report.summarize()))
         self._reports[number] = DataReport.from_summary(report.summarize())  # without the rejected rows
+
+    def _check_unchanged(self, number: int, digest: str) -> None:
+        """Raises DataError if a window had other tokens when the run first used or counted it. Its text is the same,
+        but its images may not be."""
+        file = self._job.run.windows / f"{number:06d}.sha256"
+        earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
+        if any(other != digest for other in earlier):
+            problem = "has other tokens than before, for example because an image has changed or cannot be read."
+            raise DataError(f"data.train, window {number + 1}", problem, "Restore the files.")
+        if not file.is_file():
+            write_atomically(file, digest)
 
     def _check_total(self, total: DataReport) -> None:
         """Raises DataError if too many of the rows so far cannot be used."""
@@ -144,7 +176,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     import ray
 
     first_report = None if data.is_fully_read else data.report
-    references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report))]
+    references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report, data.digests))]
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:

@@ -63,19 +63,20 @@ def compute_run_fingerprint(config: TrainConfig, dataset: WindowedDataset, table
     rows = hashlib.sha256(table.lengths.tobytes() + str(table.count_loss_tokens()).encode())
     if config.objective.spec.row_kind != SUPERVISED:  # pairs with swapped sides have the same lengths
         rows.update(table.digests.tobytes())
-    tokens = hashlib.sha256(table.digests.tobytes())
     fingerprint = compute_settings_fingerprint(config)
     if len(dataset.windows) > 1:
         sources = config.data.train
         # One digest, because `check_fingerprint` would skip a key that only one of two mappings has.
-        layouts = [(source.columns, source.template and Path(source.template).name) for source in sources]
+        layouts = [
+            (source.format, source.columns, source.template and Path(source.template).name) for source in sources
+        ]
         mappings = compute_key(layouts, config.data.role_map, config.data.chat_template_kwargs)
         fingerprint[WINDOWS] = {
             **{name: getattr(config.data, name) for name in _WINDOW_SETTINGS},
-            "columns, role_map, templates": mappings,
+            "format, columns, role_map, templates": mappings,
             "pieces": compute_key([dataset.digest_source(index) for index in range(len(sources))]),
         }
-    return fingerprint | {ROWS: rows.hexdigest(), TOKENS: tokens.hexdigest()}
+    return fingerprint | {ROWS: rows.hexdigest(), TOKENS: table.compute_digest()}
 
 
 def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:

@@ -81,7 +81,7 @@ def replay(
     logger.info("repeating %s from %s", format_count(step - start, "step"), origin)
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
-            original = _redirect_output(stage.attempt.load_config(), run, Path(folder) / "run", resume)
+            original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, Path(folder) / "run", resume)
             resolved = check_run(load_config(TrainConfig, original, overrides))
             if stage is stages[-1]:
                 span = ReplaySpan(step, saves=False)

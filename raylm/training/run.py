@@ -60,18 +60,26 @@ class TrainResult:
 
 
 def run_training(
-    config: TrainConfig, callbacks: "Sequence[Callback]" = (), *, may_use_driver: bool = False
+    config: TrainConfig,
+    callbacks: "Sequence[Callback]" = (),
+    *,
+    may_use_driver: bool = False,
+    start_time: float | None = None,
 ) -> TrainResult:
     """Runs a training and returns its results. may_use_driver: see `fit` in training/launch/ray_train.py.
 
     Errors in the configuration, the data files, the model's configuration and the run directory are raised before Ray
     starts and before a model is loaded. An earlier run in the directory changes only after all checks. Raises
     RaylmError.
+
+    start_time: Unix time from which `training.max_time_s` counts. Default: now.
     """
     if not config.data.train:
         raise ConfigError("data.train", "is empty.", "Name a dataset, such as data.train=rows.jsonl.")
     pickled = pickle_callbacks(callbacks)
     resolved = check_run(config)
+    if start_time and config.training.max_time_s is not None:
+        resolved = replace(resolved, deadline=start_time + config.training.max_time_s)
     with start_run(resolved) as started:
         assert started.data is not None
         run = started.job.run

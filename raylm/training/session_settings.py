@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from raylm.config.data import find_object_type
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, PAIRS, PROMPTS, SUPERVISED
 from raylm.config.rollout import RolloutConfig
@@ -91,6 +92,8 @@ def load_session_config(model: str | Path, settings: Mapping[str, Any]) -> tuple
 
 def _drop_unused_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings that a session uses, and warns of the others. Raises ConfigError for unsupported ones."""
+    # A data frame has no truth value.
+    settings = {key: find_object_type(value) or value for key, value in settings.items()}
     for key, value in settings.items():
         reason = _REFUSED.get(key) or _REFUSED.get(key.partition(".")[0])
         if reason and value:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import format_count
-from raylm.utils.ray_internals import hide_authentication_log, init_local_ray, keep_sigterm_handler
+from raylm.utils.ray_internals import has_started_ray, hide_authentication_log, init_local_ray, keep_sigterm_handler
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -77,6 +77,12 @@ def connect_to_ray(
 
     if not ray.is_initialized():
         _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
+    elif address and address not in ("auto", "local") and has_started_ray():
+        logger.warning(
+            "This process has already started a Ray of its own, so the cluster at %s is not used. Call "
+            "raylm.connect(address) or ray.init(address) before you create a Dataset.",
+            address,
+        )
     with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
         yield ray
 

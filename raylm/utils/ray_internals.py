@@ -52,6 +52,13 @@ they are appended to the values of settings that Ray copies to the right place."
 # Ray Core
 
 
+def has_started_ray() -> bool:
+    """Returns whether the connected Ray was started by this process, and is not an existing cluster."""
+    from ray._private import worker
+
+    return bool(worker._global_node and worker._global_node.is_head())
+
+
 def init_local_ray(*, num_cpus: int, temp_dir: str) -> None:
     """Starts a local Ray without a dashboard. Only a private argument sets the folder of its sockets for one call."""
     import ray

@@ -23,7 +23,7 @@ def cache(request: pytest.FixtureRequest, tmp_path: Path) -> Cache:
     return cache
 
 
-def test_files_are_written_listed_and_deleted(cache: Cache, caplog: pytest.LogCaptureFixture) -> None:
+def test_files_are_written_and_listed(cache: Cache, caplog: pytest.LogCaptureFixture) -> None:
     """Arrow would compress a file with the name `b.gz`."""
     assert (cache.read("a"), cache.list_names()) == (None, [])
     for name, content in (("b.gz", b"old"), ("b.gz", CONTENT), ("a", b"")):
@@ -31,8 +31,6 @@ def test_files_are_written_listed_and_deleted(cache: Cache, caplog: pytest.LogCa
     assert (cache.read("a"), cache.read("b.gz"), cache.list_names()) == (b"", CONTENT, ["a", "b.gz"])
     other = Cache(cache.root, "other")
     assert (other.read("a"), other.list_names()) == (None, [])
-    cache.delete("a")
-    assert (cache.read("a"), cache.list_names()) == (None, ["b.gz"])
     assert not caplog.messages
 
 
@@ -64,6 +62,7 @@ def test_a_damaged_file_is_not_used(tmp_path: Path, caplog: pytest.LogCaptureFix
     (tmp_path / "key" / "a").write_bytes(damaged[damage])
     assert cache.read("a") is None
     assert caplog.messages == [f"{tmp_path}/key/a: is damaged, so it is made again"]
+    assert not (tmp_path / "key" / "a").exists()
 
 
 def test_a_damaged_object_is_not_used(bucket: Any) -> None:

@@ -16,7 +16,7 @@ from raylm.data.sources.objects import load_with_objects
 from raylm.data.sources.readers import read_rows
 from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.attempts import Attempt, append_attempt
-from raylm.runs.run_dir import MARKER, begin_run, delete_run, dump_stored_settings, open_run_dir
+from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_stored_settings, open_run_dir
 from raylm.training.copies import copy_into_run
 from raylm.training.resolve import make_paths_absolute
 from raylm.utils.locks import lock_file
@@ -36,14 +36,13 @@ def stream(texts: Iterable[str]) -> Any:
 def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bool = False) -> str:
     """Leaves the files of a run that has taken a step, and returns the texts that it has read."""
     settings = {"model.path": "m", "data.train": data, "run.dir": str(run_dir)}
-    with copy_into_run(load_with_objects(TrainConfig, settings, overrides)) as copied:
-        config = make_paths_absolute(copied)
-        with open_run_dir(config) as run:
-            if is_refused:
-                raise DataError("a row", "is bad.")
-            begin_run(config, run)
-            append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}))
-            (run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
+    config = make_paths_absolute(copy_into_run(load_with_objects(TrainConfig, settings, overrides)))
+    with open_run_dir(config) as run:
+        if is_refused:
+            raise DataError("a row", "is bad.")
+        begin_run(config, run)
+        append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}))
+        (run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
     return "".join(json.loads(row.text or "")["text"] for row in read_rows(config.data.train[0].path))
 
 
@@ -61,7 +60,8 @@ def test_a_refused_start_leaves_the_copy_and_overwriting_replaces_it(tmp_path: P
     for texts in ("ab", "cd"):
         with pytest.raises(DataError, match="is bad"):
             start(tmp_path, rows(texts), OVERWRITE, is_refused=True)
-    assert list_copies(tmp_path) == [first]
+    assert first.exists()
+    assert len(list_copies(tmp_path)) == 2, "the error names a line of the new copy"
     assert start(tmp_path, rows("cd"), OVERWRITE) == "cd"
     (second,) = list_copies(tmp_path)
     assert second != first
@@ -94,7 +94,6 @@ def test_other_rows_in_memory_stop_a_resume(tmp_path: Path) -> None:
 
 
 def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "raylm")
     limited = RESUME | {"data.max_rows": 2}
     assert start(tmp_path / "run", stream("abc"), limited) == "ab"
     moved = (tmp_path / "run").rename(tmp_path / "moved")
@@ -106,6 +105,20 @@ def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, capl
     with pytest.raises(CheckpointError, match="has other rows"):
         start(moved, stream("cba"), limited)
     assert start(moved, stream("abc"), limited) == "ab"
+
+
+def test_an_inserted_evaluation_set_does_not_get_the_rows_of_another(tmp_path: Path) -> None:
+    start(tmp_path, rows("ab"), {"data.eval": [stream("c")]})
+    start(tmp_path, rows("ab"), RESUME | {"data.eval": [stream("d"), stream("c")]})
+    sources = load_config(TrainConfig, tmp_path / "config.yaml").data.eval
+    assert [json.loads(Path(source.path).read_text())["text"] for source in sources] == ["d", "c"]
+
+
+def test_a_moved_run_finds_its_copies(tmp_path: Path) -> None:
+    start(tmp_path / "run", rows("ab"), {"data.eval": "other.jsonl"})
+    moved = RunDir((tmp_path / "run").rename(tmp_path / "moved"))
+    data = moved.find_copies(load_config(TrainConfig, moved.path / "config.yaml")).data
+    assert [source.path for source in (*data.train, *data.eval)] == [str(list_copies(moved.path)[0]), "other.jsonl"]
 
 
 def test_the_copy_of_a_run_in_object_storage_is_there(
@@ -122,7 +135,7 @@ def test_the_copy_of_a_run_in_object_storage_is_there(
     assert first.startswith("runs/one/datasets/train-0-")
     with pytest.raises(DataError, match="is bad"):
         start("one", stream("cd"), storage | OVERWRITE, is_refused=True)
-    assert list_keys() == [first]
+    assert first in list_keys()
     assert start("one", stream("cd"), storage | OVERWRITE) == "cd"
     (second,) = list_keys()
     assert second != first

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 
+from examples.vision.tiny import write_data
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.datasets import PreparedData, prepare_data
@@ -26,8 +28,8 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     def start(replaced: Mapping[int, object], *settings: str) -> tuple[PreparedData, WindowPlanner]:
         rows = [replaced.get(line, {"prompt": f"q{line}", "completion": "a"}) for line in range(1, NUM_ROWS + 1)]
         file = tmp_path / "rows.jsonl"
-        file.write_text("".join(f"{json.dumps(row):<79}\n" for row in rows))
-        data_settings = [f"data.train={file}", "data.window_bytes=3200", "data.shuffle=false", "data.max_seq_len=32"]
+        file.write_text("".join(f"{json.dumps(row):<119}\n" for row in rows))
+        data_settings = [f"data.train={file}", "data.window_bytes=4800", "data.shuffle=false", "data.max_seq_len=32"]
         length = ["training.num_epochs=null", "training.max_steps=99"]
         config = make_config(tiny_model_dir, tmp_path, *data_settings, *length, *settings)
         (tmp_path / REJECTED_FILE).unlink(missing_ok=True)
@@ -42,7 +44,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     ("row", "message"),
     [
         ({"messages": []}, r"line 130: has no messages.* Set data\.on_bad_row=quarantine to skip it"),
-        ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"data\.train: 1 of 40 sequences: .*preference"),
+        ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"line 130: is a row of another kind: preference pairs"),
     ],
 )
 def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
@@ -51,6 +53,37 @@ def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object
     planner.prepare(0, 2)
     with pytest.raises(DataError, match=message):
         planner.prepare(0, 3)
+    _, planner = start({130: row}, "data.on_bad_row=quarantine")
+    assert len(planner.prepare(0, 3).table.lengths) == 39
+
+
+def test_unused_content_of_a_later_window_is_reported_once(
+    start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Other `columns` could not continue the run."""
+    row = {"prompt": "q", "completion": "a", "context": "This is a text that the model should see first."}
+    monkeypatch.setattr("raylm.data.sources.rows.NUM_FIRST_ROWS", 40)
+    _, planner = start(dict.fromkeys(range(121, 201), row), "data.piece_bytes=4800")
+    assert [len(planner.prepare(0, number).table.lengths) > 0 for number in range(1, 5)] == [True] * 4
+    assert caplog.text.count("does not use the column context") == 1
+    assert caplog.text.count("not used for training: the column context") == 1
+
+
+def test_a_changed_image_stops_the_run_at_its_window(vision_model_dir: Path, tmp_path: Path) -> None:
+    file = write_data(tmp_path, 12)
+    settings = [f"data.train={file}", "data.window_bytes=1000", "data.shuffle=false", "training.num_epochs=null"]
+    config = make_config(vision_model_dir, tmp_path, *settings, "training.max_steps=99")
+    data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
+    job = FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report, data.digests)
+    last = len(data.dataset.windows) - 1
+    images = [
+        image for row in WindowPlanner(job).prepare(0, last).table.stored["images"].to_pylist() for image in row or ()
+    ]
+    assert last
+    WindowPlanner(job).prepare(1, last)
+    Image.new("RGB", (32, 32), "pink").save(images[0].partition(" ")[2])
+    with pytest.raises(DataError, match=f"window {last + 1}: has other tokens than before"):
+        WindowPlanner(job).prepare(1, last)
 
 
 @pytest.mark.parametrize("num_bad", [24, 25])

@@ -44,6 +44,7 @@ def _identity(
     tiny_model_dir: Path, run_dir: Path, *overrides: str, digests: tuple[int, int] = (1, 2)
 ) -> dict[str, Any]:
     table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests), count_loss_tokens=lambda: 6)
+    table.compute_digest = lambda: str(digests)
     dataset = SimpleNamespace(windows=[[]])
     return compute_run_fingerprint(make_config(tiny_model_dir, run_dir, *overrides), dataset, table)  # type: ignore[arg-type]
 

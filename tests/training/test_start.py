@@ -22,7 +22,9 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
 from raylm.training.checks import check_run
+from raylm.training.datasets import prepare_data
 from raylm.training.job import WorkerJob
+from raylm.training.launch.ray_train import TrainData, _build_worker_data
 from raylm.training.start import start_run
 from tests.tiny import build_tiny_model
 
@@ -227,6 +229,35 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     (tmp_path / "moved").mkdir()
     (tmp_path / "moved/rows.jsonl").write_text(original)
     assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
+
+
+def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(start: Start, tmp_path: Path) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", count=80)
+    settings = {**GRPO, **WINDOWS, "data.shuffle": False}
+    job = start(settings)
+    job.run.rollouts.mkdir()
+    (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
+    start(settings, {"rollout.replay": "run", "run.dir": "same"})
+    file.write_text(file.read_text().replace("hello 79", "hallo 79"))
+    with pytest.raises(CheckpointError, match=r"data \(its windows\)\.pieces"):
+        start(settings, {"rollout.replay": "run", "run.dir": "again"})
+
+
+def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(
+    start: Start, ray_cluster: Any
+) -> None:
+    """An epoch has 4 steps, so the generation batch of the steps 4 to 6 begins in the first epoch."""
+    settings = {"rollout.steps_per_generation": 3, "training.global_batch_size": 2, "training.max_steps": 9}
+    job = start(GRPO, settings)
+    prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
+    data = TrainData(ray_cluster.put((prepared.table, prepared.plan(job.config))), ray_cluster.put((None, None)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raylm.training.launch.ray_train._start_engines", lambda *_: [])
+        worker_data = _build_worker_data(job, data, rank=0, world_size=1)
+        assert worker_data.rollouts
+        worker_data.rollouts()._steps.get_batch(8, 0, 2)
+    assert [worker_data.find_window_start(step)[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
 
 
 def test_a_changed_piece_is_named_on_another_machine(

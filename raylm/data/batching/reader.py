@@ -109,7 +109,8 @@ class StepReader:
         `known_digests`."""
         start = self._starts[0]
         stop = self.order.num_steps * self.order.global_batch_size
-        while start.position < stop:
+        first_epoch_has_all = (self._table.weights.by_source >= 1).all()
+        while start.position < stop and not (start.epoch and first_epoch_has_all):
             placed = self._load(start)
             table = placed.window.table
             rows = np.unique(placed.get_sequences(0, stop))

@@ -142,6 +142,13 @@ def find_digest(path: str) -> str | None:
     return match["digest"] if match else None
 
 
+def strip_digest(path: str) -> str:
+    """Returns the name of a file. That of a copy is without its digest, so that it does not depend on the rows."""
+    name = Path(path).name
+    digest = find_digest(name)
+    return name.replace(f"-{digest}", "") if digest else name
+
+
 def find_size(path: str) -> int | None:
     """Returns the bytes of a local file or of a file in object storage; None if it does not exist. Raises DataError."""
     if not get_scheme(path):
@@ -196,6 +203,9 @@ def copy_for_results(
         return
     path = Path(output).expanduser().absolute()
     folder = CopyFolder(path.with_name(f".{path.name}.{COPIES_FOLDER}"))
+    if overwrite and not is_shared:
+        for marker in list(folder.path.glob("*.unfinished")):
+            marker.unlink(missing_ok=True)
     copies: dict[DataObject, Path] = {}
     for data_object in loaded.objects:
         copy = folder.copy_object(data_object, max_rows=max_rows)

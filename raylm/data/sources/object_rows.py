@@ -30,6 +30,7 @@ from raylm.data.sources.readers import drop_nulls, encode_image_bytes
 from raylm.errors import DataError, first_line
 from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import copy_with_own_context
+from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     import datasets
@@ -69,10 +70,11 @@ def encode_object(data_object: DataObject, *, max_rows: int | None = None) -> It
 
 
 def _describe_cause(error: Exception) -> str:
-    """Returns an error in one line. The message of a Ray task has tracebacks, of which the first is the original
-    one."""
+    """Returns an error in one line, without secrets in URLs. The message of a Ray task has tracebacks, of which the
+    first is the original one."""
     original = re.search(r"^[\w.]+: .+", str(error).partition('  File "')[2], re.MULTILINE)
-    return original[0] if original else f"{type(error).__name__}: {first_line(error)}"
+    line = original[0] if original else f"{type(error).__name__}: {first_line(error)}"
+    return re.sub(r"\w+://[^\s'\"]+", lambda url: hide_secrets(url[0]), line)
 
 
 def _encode_on_ray(
@@ -216,10 +218,18 @@ class _RowEncoder:
             return [self._convert(item) for item in value]
         if isinstance(value, Mapping):
             mapping = {str(key): self._convert(item) for key, item in value.items()}
-            if mapping.get("type") in ("image", "image_url"):
-                mapping |= {key: self._locate_images(mapping[key]) for key in IMAGE_PART_KEYS if key in mapping}
+            if "role" in mapping or "from" in mapping:  # a message
+                mapping |= {key: self._locate_parts(mapping[key]) for key in ("content", "value") if key in mapping}
             return mapping
         return self._convert(_simplify(value))
+
+    def _locate_parts(self, content: JsonValue) -> JsonValue:
+        """Returns the content of a message with absolute paths in its image parts."""
+        if isinstance(content, list):
+            return [self._locate_parts(part) for part in content]
+        if isinstance(content, dict) and content.get("type") in ("image", "image_url"):
+            return content | {key: self._locate_images(content[key]) for key in IMAGE_PART_KEYS if key in content}
+        return content
 
     def _locate_images(self, value: JsonValue) -> JsonValue:
         """Returns references of images, in any form that a row may have, with absolute paths."""

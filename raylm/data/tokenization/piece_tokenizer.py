@@ -62,7 +62,9 @@ class TokenizerSettings:
         depend on the path of the file, its weight, or the other files."""
         templates = load_templates(self.files, self.config, self.source, tokenizer)
         texts = {id(template): template.to_jinja() if template else "" for template in templates}
-        vocabulary = compute_key(tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map)
+        vocabulary = compute_key(
+            tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
+        )
         options = self.config.model_dump(
             include={"max_seq_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
         )

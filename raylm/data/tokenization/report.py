@@ -145,6 +145,10 @@ class DataReport:
             num_skipped = sum(self.rejected_by_reason[reason] for reason in {row.reason for row in skipped})
             count_text = format_count(num_skipped, "recorded row")
             logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
+        self.warn_about_omitted(where)
+
+    def warn_about_omitted(self, where: str) -> None:
+        """Logs a warning for the parts of used rows that are not trained."""
         if self.omitted:
             get_count = self.omitted.__getitem__
             groups = groupby(sorted(self.omitted, key=get_count, reverse=True), get_count)
@@ -257,7 +261,8 @@ def make_table(
         weights=SourceWeights(source_of_file[file_indices], np.array([source.weight for source in sources])),
         stored=rows.select(stored_names).filter(used).combine_chunks(),
     )
-    unused = rows.select(["file", "index", "line", "reason", "problem"]).filter(pc.invert(used)).to_pylist()
+    unused_sequences = rows.select(["file", "index", "line", "reason", "problem"]).filter(pc.invert(used)).to_pylist()
+    unused = {(row["file"], row["index"]): row for row in unused_sequences}.values()
     rejected = tuple(_build_rejected_row(files[row["file"]], row) for row in unused)
     num_unused = Counter(files[row["file"]].source for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()

@@ -1,5 +1,6 @@
 """The tokenized sequences of a window, and access to their tokens."""
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -54,6 +55,10 @@ class TokenTable:
         columns = {name: getattr(self, name)[indices] for name in _ARRAYS}
         weights = replace(self.weights, sources=self.weights.sources[indices])
         return TokenTable(**columns, weights=weights, stored=self.stored.take(indices))
+
+    def compute_digest(self) -> str:
+        """Returns a hash of the tokens and the images of all sequences, in order."""
+        return hashlib.sha256(self.digests.tobytes()).hexdigest()
 
     def count_loss_tokens(self) -> int:
         """Returns the number of tokens that carry loss."""

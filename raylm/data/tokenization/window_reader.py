@@ -10,8 +10,8 @@ import math
 import tempfile
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
@@ -130,15 +131,26 @@ def tokenize_files(
 class WindowReader:
     """Returns the tokens of windows. Several threads can use it. Needs Ray if more than one piece is not cached."""
 
-    def __init__(self, dataset: WindowedDataset, name: str, *, is_background: bool = False) -> None:
+    def __init__(
+        self,
+        dataset: WindowedDataset,
+        name: str,
+        *,
+        is_background: bool = False,
+        wrong_kinds: Mapping[str, str] | None = None,
+    ) -> None:
         """name: of its executions in Ray's dashboard, before the number of the window.
         is_background: whether workers train at the same time (see `stream_tasks`).
+        wrong_kinds: kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
+        malformed, so that a run that has started can skip them.
         """
         self._dataset = dataset
         self._name = name
         self._is_background = is_background
         self._rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
         self._lock = threading.Lock()
+        self._wrong_kinds = wrong_kinds or {}
+        self._is_cancelled = False
         self._has_warned = False
         self.num_tokenized = 0
         """Number of pieces that were not in the cache so far."""
@@ -157,14 +169,21 @@ class WindowReader:
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
             tables[tokens.piece] = decode_table(tokens.encoded)
+            if self._is_cancelled:
+                raise CancelledError
         whole_blocks = [set_file(tables[part.piece], part.piece.file) for part in parts]
         blocks = list(map(_select_part, whole_blocks, parts))
+        if number:
+            blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
         use = dataset.settings.prompts.use if dataset.settings.prompts else None
         table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
-    def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
-        """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work."""
+    def read_all(self, first: int = 0) -> Generator[tuple[TokenTable, DataReport], None, None]:
+        """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work.
+
+        If it is closed early, as after ctrl-c, the other windows stop after their next piece, and the reader is spent.
+        """
         import ray
 
         windows = self._dataset.windows
@@ -172,12 +191,16 @@ class WindowReader:
         num_threads = min(_MAX_CONCURRENT_WINDOWS, 1 + math.floor(2 * num_cpus / max(1, len(windows[0]))))
         pending: deque[Future[tuple[TokenTable, DataReport]]] = deque()
         with ThreadPoolExecutor(num_threads, "raylm-windows") as threads:
-            for number in range(first, len(windows)):
-                pending.append(threads.submit(self.read, number))
-                if len(pending) == num_threads:
+            try:
+                for number in range(first, len(windows)):
+                    pending.append(threads.submit(self.read, number))
+                    if len(pending) == num_threads:
+                        yield pending.popleft().result()
+                while pending:
                     yield pending.popleft().result()
-            while pending:
-                yield pending.popleft().result()
+            except BaseException:
+                self._is_cancelled = True
+                raise
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
@@ -237,6 +260,15 @@ class WindowReader:
         import ray
 
         return ray.put(self._dataset.settings)
+
+
+def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
+    """Returns tokenized rows in which those of some kinds are malformed. problems: kind -> its problem."""
+    for kind, problem in problems.items():
+        is_wrong = pc.fill_null(pc.and_(pc.equal(block["kind"], kind), pc.equal(block["reason"], "")), False)
+        for name, text in (("reason", "malformed"), ("problem", problem)):
+            block = block.set_column(block.schema.get_field_index(name), name, pc.if_else(is_wrong, text, block[name]))
+    return block
 
 
 def _select_part(table: pa.Table, part: PiecePart) -> pa.Table:

@@ -19,6 +19,7 @@ import numpy as np
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
 from raylm.data.preview import decode_tokens, mark_trained
+from raylm.data.sources.copies import find_digest
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow, read_rows
 from raylm.data.sources.resolve import SourceFile, list_files, name_files
@@ -79,7 +80,7 @@ def explain_run(
         raise RunDirError(str(run_dir), problem, "`Session.forward` returns the log-probabilities of any rows.")
     if not stages:
         raise RunDirError(str(run_dir), "has no record of its rows.", "It has taken no step.")
-    config = stages[-1].attempt.load_config()
+    config = run.find_copies(stages[-1].attempt.load_config())
     # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run_dir) if "train/loss" in line)]
     if not steps:
@@ -141,13 +142,18 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     texts = dict[bytes, str]()
     encoder = build_row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
-        wanted = rows[[paths[file_number] == name for file_number in rows["file"]]]
+        wanted = rows[[_is_same_file(paths[file_number], name) for file_number in rows["file"]]]
         raw_rows = _read_selected_rows(file, set(wanted["index"].tolist()))
         for line in encoder.tokenize(build_raw_table(number, raw_rows)).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
                 if origin["digest"] == line["digest"] % 2**32:
                     texts[origin.tobytes()] = _format_tokens(line, tokenizer)
     return texts
+
+
+def _is_same_file(recorded: str, path: str) -> bool:
+    """Returns whether a path is that of a recorded file. The copy of an object may have moved with its run."""
+    return recorded == path or bool(find_digest(path) and Path(recorded).name == Path(path).name)
 
 
 def _read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:

@@ -95,18 +95,13 @@ def _join(tables: list[pa.Table]) -> pa.Table:
 
 
 def _load(cache: Cache) -> pa.Table:
-    """Returns the rows of all files in a cache. Deletes damaged files, whose rows are computed again."""
-    tables = []
+    """Returns the rows of all files in a cache, except those that are damaged."""
     try:
-        for name in cache.list_names():
-            content = cache.read(name)
-            if content is None:
-                cache.delete(name)
-            else:
-                tables.append(decode_table(content))
+        names = cache.list_names()
     except OSError as error:
         logger.warning("%s: cannot be read, so log-probabilities are computed again: %s", cache.where, last_line(error))
-    return _join(tables)
+        names = []
+    return _join([decode_table(content) for content in map(cache.read, names) if content])
 
 
 def _store_new_rows(cache: Cache, table: pa.Table, stored: pa.Table) -> None:

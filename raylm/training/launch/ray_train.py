@@ -331,7 +331,9 @@ def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size
 
     rollouts = start_collector if config.rollout and rank == 0 else None
     if config.objective.is_online:
-        return WorkerData(rollouts=rollouts, find_window_start=steps.find_start)
+        assert config.rollout is not None
+        interval = config.rollout.steps_per_generation  # a resumed run may generate the whole batch of its step
+        return WorkerData(rollouts=rollouts, find_window_start=lambda step: steps.find_start(step - step % interval))
     reader = BatchReader(config.model)
     micro_batch_size = config.training.micro_batch_size
     start_step = job.count_planned_steps(job.start_from)

@@ -205,7 +205,7 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
     """Returns the data configuration of the run, with `data` as its training data and with its held-out rows."""
     if run is None:
         return DataConfig(train=data) if data else None
-    data_config = load_config(TrainConfig, run.path / CONFIG_FILE).data
+    data_config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE)).data
     if not data_config.eval and (run.path / HELD_OUT).is_file():
         data_config = data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT)),)})
     if data:

@@ -11,7 +11,7 @@ import datasets
 import pytest
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows
+from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows, strip_digest
 from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.objects import DataObject, load_with_objects
 from raylm.errors import DataError
@@ -76,6 +76,20 @@ def test_only_an_interrupted_call_continues_with_the_earlier_order(tmp_path: Pat
     assert read_texts(call(output, stream("cab"), is_interrupted=True)) == "cab"
     assert read_texts(call(output, [{"text": text} for text in "bca"], is_interrupted=True)) == "bca"
     assert read_texts(call(output, stream("cba"), overwrite=True)) == "cba"
+
+
+def test_an_interrupted_overwrite_continues_with_its_own_order(tmp_path: Path) -> None:
+    for first, second in (("abc", "cba"), ("cba", "abc")):
+        output = tmp_path / f"{first}.jsonl"
+        call(output, stream(first), is_interrupted=True)
+        call(output, stream(second), is_interrupted=True, overwrite=True)
+        assert read_texts(call(output, stream("bac"))) == second
+
+
+def test_the_seeds_of_rows_do_not_depend_on_the_digest_of_their_copy(tmp_path: Path) -> None:
+    names = {strip_digest(str(call(tmp_path / "out.jsonl", stream(texts)))) for texts in ("ab", "abc")}
+    assert names == {"data-0.jsonl"}
+    assert strip_digest("a/train-0-2026.jsonl") == "train-0-2026.jsonl"
 
 
 def test_the_limit_leaves_room_for_the_sample() -> None:

@@ -102,6 +102,25 @@ def test_paths_of_images_are_relative_to_the_working_directory(tmp_path: Path, m
     assert convert([{"image": "ubuntu"}], prompt="image") == [{"image": "ubuntu"}]
 
 
+def test_texts_and_tool_calls_that_look_like_image_parts_stay_as_they_are() -> None:
+    value = {"type": "image", "path": "cat.png", "value": "a cat"}
+    call = {"function": {"name": "draw", "arguments": value}}
+    rows = [
+        {"messages": [{"role": "assistant", "content": json.dumps([value]), "tool_calls": [call]}]},
+        {"prompt": "List the files.", "completion": json.dumps([value])},
+    ]
+    assert convert(rows) == rows
+
+
+def test_the_error_of_a_function_has_no_signature() -> None:
+    def fail(row: object) -> None:
+        raise OSError("cannot open 'https://host/a.parquet?X-Amz-Signature=SECRET'")
+
+    with pytest.raises(DataError, match=r"OSError: cannot open 'https://host/a\.parquet") as caught:
+        convert(datasets.Dataset.from_list([{"text": "a"}]).to_iterable_dataset().map(fail))
+    assert "SECRET" not in str(caught.value)
+
+
 @pytest.mark.parametrize(
     ("value", "message"),
     [

@@ -71,6 +71,12 @@ def test_mistakes_are_not_taken_for_rows(value: Any, message: str) -> None:
         load_with_objects(TrainConfig, BASE, {"data.train": value})
 
 
+@pytest.mark.parametrize("path", ["s3://bucket/chats", "a.txt", "data/*"])
+def test_an_unknown_key_next_to_a_path_is_named_in_files_and_on_the_command_line(path: str) -> None:
+    with pytest.raises(ConfigError, match=r"unknown key data\.train\.0\.subset"):
+        load_with_objects(TrainConfig, BASE, [f"data.train=[{{path: '{path}', subset: x}}]"])
+
+
 @pytest.mark.parametrize("value", [FRAME, ROWS, ["a.jsonl", FRAME], {"path": FRAME}])
 def test_a_config_object_refuses_objects(value: Any) -> None:
     with pytest.raises(ValidationError, match=r"cannot hold a .* as an override"):

@@ -3,6 +3,7 @@
 import gzip
 import shutil
 from collections.abc import Iterable
+from concurrent.futures import CancelledError
 from dataclasses import replace
 from functools import reduce
 from pathlib import Path
@@ -253,6 +254,12 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
         assert dataset.cache.read(reader._get_name(piece)) == tokenizer.tokenize(piece, content).encoded
     background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
     assert _describe([reader.read(0), background.read(1)]) == expected
+    interrupted = WindowReader(replace(dataset, cache=None), "raylm-train")
+    windows = interrupted.read_all()
+    next(windows)
+    windows.close()
+    with pytest.raises(CancelledError):
+        interrupted.read(1)
 
     (tmp_path / "in" / "b.jsonl.gz").write_bytes(gzip.compress(plain.read_bytes())[:-20])
     with pytest.raises(DataError, match=r"b\.jsonl\.gz: cannot be read") as caught:
