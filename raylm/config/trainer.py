@@ -74,9 +74,11 @@ class TrainerConfig(BaseConfig):
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
     with `deepspeed`) and fp32 on CPUs."""
-    gradient_checkpointing: bool | Annotated[int, Field(ge=1)] = False
+    gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
-    applies it to every n-th decoder block only, starting with the first."""
+    applies it to every n-th decoder block only, starting with the first. `offload`: the inputs of the blocks also wait
+    in host memory. `auto`: the first of `false`, `true` and `offload` that fits by the planner. Results are the same
+    with all values."""
     freeze: tuple[str, ...] = ()
     """Parameters that are not trained: patterns for parts of their names, such as `embed_tokens` or `layers.0`. `*`
     matches any text: `norm` is the final norm, `*norm` are all. A pattern that matches no name is an error. For `full`
@@ -116,6 +118,13 @@ class TrainerConfig(BaseConfig):
     def max_epochs(self) -> int:
         """Maximum number of passes over the data. Each has at least one step."""
         return self.num_epochs or self.max_steps or 1
+
+    @property
+    def checkpointing_interval(self) -> int:
+        """Gradient checkpointing applies to every n-th decoder block. 0 for none, also while it is `auto`."""
+        if isinstance(self.gradient_checkpointing, str):
+            return int(self.gradient_checkpointing == "offload")
+        return int(self.gradient_checkpointing)
 
     @property
     def evaluates_at_intervals(self) -> bool:
@@ -181,9 +190,11 @@ class ScheduleConfig(BaseConfig):
     """Shape after the warm-up. `wsd` is constant and decays linearly at the end. `inverse_sqrt` decays with
     sqrt(warm-up steps / step), so it needs a warm-up."""
     warmup_steps: int = Field(0, ge=0)
-    """Steps in which the learning rate rises linearly from 0."""
+    """Steps in which the learning rate rises from 0."""
     warmup_ratio: float = Field(0.0, ge=0, lt=1)
     """Warm-up as a fraction of the steps of the run, such as 0.1, in place of `warmup_steps`."""
+    warmup_type: Literal["linear", "log"] = "linear"
+    """Shape of the warm-up. `log` rises with log(step) / log(warm-up steps), the default of DeepSpeed's schedulers."""
     min_ratio: float = Field(0.0, ge=0, le=1)
     """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
     power: float = Field(1.0, gt=0)
@@ -267,8 +278,9 @@ class DeepspeedConfig(BaseConfig):
     offload_param: bool = False
     """Keep the sharded weights in host memory (stage 3)."""
     config: Location | dict[str, Any] | None = None
-    """Your own DeepSpeed configuration: path of a JSON file, or its content. `auto` values are filled in; a value that
-    contradicts raylm's settings is an error."""
+    """Your own DeepSpeed configuration: path of a JSON file, or its content. It selects
+    `training.strategy=deepspeed`. Its stage, offloading, precision, batch sizes, optimizer and scheduler apply unless
+    you set other ones (docs/training.md)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:
@@ -325,4 +337,5 @@ class ExportConfig(BaseConfig):
     `training.early_stopping_patience`, else `last`."""
     dtype: ExportDtype = "auto"
     """Data type of the exported weights. `auto`: that of the base model, or the smallest wider one (fp16, fp32) if that
-    would keep less than 90 % of the training's change. fp32 for reward models."""
+    would keep less than 90 % of the training's change. fp32 for reward models. Single tensors that a 16-bit
+    base model stores in fp32, such as the biases of routers, always stay fp32."""

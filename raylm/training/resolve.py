@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from raylm.config.data import SourceConfig
-from raylm.config.deepspeed import read_deepspeed_json
+from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
@@ -60,10 +60,11 @@ class ResolvedRun:
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
 
-def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
+def resolve(config: TrainConfig, *, now: datetime | None = None, needs_weights: bool = True) -> ResolvedRun:
     """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
 
     now: a new run uses the chats that a server has recorded until this time. Default: the current time.
+    needs_weights: False accepts model folders without weights, for `raylm plan`.
     """
     max_time_s = config.training.max_time_s
     deadline = None if max_time_s is None else time.time() + max_time_s
@@ -76,7 +77,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)
-    locate_model(config.model.path)
+    for path in filter(None, (config.model.path, config.objective.teacher)):
+        locate_model(path, needs_weights=needs_weights)
     if not config.objective.is_online:
         for files in (train_files, eval_files):
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
@@ -84,7 +86,8 @@ def resolve(config: TrainConfig, *, now: datetime | None = None) -> ResolvedRun:
 
     config = _pin_commits(config)
     model = config.model
-    tokenizer = TokenizerSource(resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code)
+    folder = resolve_model_folder(model.path, needs_weights=needs_weights)
+    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
 
 
@@ -101,8 +104,8 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
 
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with absolute paths of the files that a run reads, the content of the DeepSpeed JSON
-    file, and the LoRA settings of `lora.adapter`. For callers that do not use the run directory."""
+    """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
+    `lora.adapter`. For callers that do not use the run directory."""
     data = config.data
     row_kind = config.objective.spec.row_kind
     resume = config.training.resume
@@ -127,8 +130,6 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
             "teacher": teacher and _make_absolute(find_exported_model(teacher)),
         },
     }
-    if config.deepspeed is not None and isinstance(config.deepspeed.config, str):
-        changes["deepspeed"] = {"config": read_deepspeed_json(config.deepspeed.config)}
     if (rollout := config.rollout) is not None:
         rewards = tuple(reward.model_copy(update={"path": _make_absolute(reward.path)}) for reward in rollout.rewards)
         changes["rollout"] = {
@@ -209,7 +210,9 @@ def _make_location_absolute(location: str | None) -> str | None:
 
 
 def _check_settings(config: TrainConfig) -> None:
-    """Checks the trackers, the metric of checkpoints, and the callbacks and the loss of the user."""
+    """Checks the DeepSpeed JSON, the trackers, the metric of checkpoints, and the callbacks and the loss of the
+    user."""
+    check_deepspeed_json(config)
     check_trackers(config.metrics)
     metric = config.checkpoint.metric
     known = list_run_metrics(config)

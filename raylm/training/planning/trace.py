@@ -21,9 +21,11 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+from raylm.utils.dtypes import DTYPES
 
 T = TypeVar("T")
 
+CPU = torch.device("cpu")
 META = torch.device("meta")
 _PRODUCTS = {
     torch.nn.functional.linear,
@@ -43,11 +45,13 @@ class TracedMemory:
     activations: saved for the backward pass when the decoder is done.
     loss: maximum in addition to them while the loss is computed, including the gradient of the output layer.
     peak: maximum at any time, including gradients.
+    offloaded: inputs of checkpointed blocks in host memory. The other fields do not include them.
     """
 
     activations: int
     loss: int
     peak: int
+    offloaded: int
 
 
 def trace_micro_batch(
@@ -69,7 +73,7 @@ def trace_micro_batch(
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
         no copies of them.
     """
-    dtype = torch.bfloat16 if precision == "bf16" else torch.float32
+    dtype = DTYPES[precision]
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)
@@ -107,7 +111,7 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return TracedMemory(activations, loss_peak - activations, live.peak)
+    return TracedMemory(activations, loss_peak - activations, live.peak, live.offloaded)
 
 
 class _LiveMemoryMode(TorchDispatchMode):
@@ -121,6 +125,7 @@ class _LiveMemoryMode(TorchDispatchMode):
             self._seen[tensor.untyped_storage()] = True
         self.now = 0
         self.peak = 0
+        self.offloaded = 0
 
     def count(self, tensor: Tensor) -> None:
         storage = tensor.untyped_storage()
@@ -142,7 +147,11 @@ class _LiveMemoryMode(TorchDispatchMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        output = func(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        if func is torch.ops.aten._to_copy.default and kwargs.get("non_blocking") and kwargs.get("device") == CPU:
+            self.offloaded += args[0].nbytes  # by models/checkpointing.py. A meta tensor has no values to copy
+            return torch.empty((), dtype=args[0].dtype).expand(args[0].shape)
+        output = func(*args, **kwargs)
         for leaf in tree_leaves(output):
             if isinstance(leaf, Tensor) and leaf.device == META:
                 self.count(leaf)
@@ -172,7 +181,7 @@ class _MetaOperatorMode(TorchFunctionMode):
             return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
         if func is torch._grouped_mm:
             # It does not support fp32 on meta tensors. The product with one expert has the same shape.
-            return torch.matmul(args[0], args[1][0])
+            return torch.matmul(self._autocast(args[0]), self._autocast(args[1])[0])
         if func in _PRODUCTS and self._dtype != torch.float32:
             args = tuple(self._autocast(value) for value in args)
         if func is torch.nn.functional.scaled_dot_product_attention:

@@ -24,8 +24,9 @@ from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
-from raylm.planning.trace import TracedMemory, trace_micro_batch
+from raylm.training.planning.lisa import convert_parked_matrices, count_parked_bytes
+from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
+from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
@@ -58,7 +59,7 @@ class Memory:
     communication: gathered weights and buffers.
     loading: maximum while the model loads.
     peak: maximum on the device at any time.
-    host: offloaded tensors, and the copy for writing a checkpoint.
+    host: offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
     exporting: additional host memory of rank 0 while it exports the model.
     """
 
@@ -85,11 +86,13 @@ class _Buffers:
     gathered: weights that are gathered at the same time.
     buckets: buckets for reducing gradients.
     last_reduction: FSDP's weights and gradients outside of the decoder blocks, and a copy of these gradients.
+    update: ZeRO-3's copy of a part of the gradients, for their norm or for the update.
     """
 
     gathered: int = 0
     buckets: int = 0
     last_reduction: int = 0
+    update: int = 0
 
 
 def format_strategy(config: TrainConfig) -> str:
@@ -113,8 +116,9 @@ def estimate_memory_by_strategy(
     precision: str,
     on_gpu: bool,
     limit_bytes: int,
+    alternatives: Sequence[tuple[str, dict[str, Any]]] = STRATEGY_VARIANTS,
 ) -> tuple[Memory, ...]:
-    """Returns the memory of one rank for the configuration, and for each of LAYOUTS that it supports.
+    """Returns the memory of one rank for the configuration, and for each of `alternatives` that it supports.
 
     module: on the meta device, with the same `requires_grad` as in a step.
     tokens, loss_tokens, sequences: size of a micro-batch.
@@ -126,7 +130,6 @@ def estimate_memory_by_strategy(
     hidden_size = module.model.config.get_text_config().hidden_size
     zero_settings = build_deepspeed_config(with_zero, hidden_size=hidden_size)["zero_optimization"]
 
-    @cache
     def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         return trace_micro_batch(
             module,
@@ -141,19 +144,23 @@ def estimate_memory_by_strategy(
 
     configs = [
         _replace_strategy(config, strategy, settings)
-        for strategy, settings in STRATEGY_VARIANTS
+        for strategy, settings in alternatives
         if (on_gpu or not settings.get("cpu_offload"))
         and not (config.method.quantized and strategy == "deepspeed")
         and supports_strategy(config.optimizer.name, strategy)
     ]
     variants = {format_strategy(variant): variant for variant in configs} | {format_strategy(config): config}
+    traces = {parks: cache(trace) for parks in (False, True)}
     estimates = []
     for variant in variants.values():
+        convert_parked_matrices(module, variant, precision)
+        cached = traces[variant.parks_blocks(precision)]
         memory = _estimate_memory(
-            variant, module, blocks, trace, zero_settings, precision=precision, on_gpu=on_gpu, chosen=variant is config
+            variant, module, blocks, cached, zero_settings, precision=precision, on_gpu=on_gpu, chosen=variant is config
         )
         needed_bytes = memory.peak if on_gpu else memory.peak + memory.host
         estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
+    convert_parked_matrices(module, config, precision)
     return tuple(estimates)
 
 
@@ -209,12 +216,19 @@ def _estimate_memory(
         optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
     has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed_or_default.offload_optimizer)
     optimizer += gradients * (has_master_copy + (config.training.ema_decay is not None))
+    zero_gradients = 0
+    if stage == 3 and has_master_copy:  # the copy has gradients of its own
+        gradients *= 2
+    elif stage == 3:  # from the end of a backward pass until the update, each frozen weight has a gradient of zeros
+        zero_gradients = gradients - _count_elements(shapes) * FP32
+        gradients += zero_gradients
 
     offloads_weights, offloads_state = _get_offloading(config)
     device_weights = 0 if offloads_weights else weights
     device_gradients = 0 if offloads_state else gradients
     device_state = 0 if offloads_state else optimizer
     host = (weights - device_weights) + (gradients - device_gradients) + (optimizer - device_state)
+    host += count_parked_bytes(module, config, precision) // shards
     if config.checkpoint.asynchronous:
         full_state = estimate_state_bytes(config.optimizer, [p.shape for p in trained], names=names)
         host += (_count_bytes(trained) + full_state) // shards
@@ -224,16 +238,17 @@ def _estimate_memory(
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
-    if keeps_copies and config.training.gradient_checkpointing:  # otherwise, `traced` contains the converted weights
+    keeps_copies &= not config.parks_blocks(precision)  # as in training/step.py
+    if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):
-        pass_peak += device_gradients
+        pass_peak += device_gradients - (0 if accumulated else zero_gradients)
     if stage == 3:  # other strategies allocate their buckets after they have released the activations
         pass_peak += buffers.buckets
     loading = _estimate_loading_bytes(
         config, module, blocks, full_bytes=full_bytes, rank_bytes=weights, shards=shards, on_gpu=on_gpu
     )
-    update_buffers = buffers.buckets + max(exchanged, buffers.last_reduction)
+    update_buffers = buffers.buckets + buffers.update + max(exchanged, buffers.last_reduction)
     update_peak = device_weights + device_gradients + device_state + update_buffers
     return Memory(
         name=format_strategy(config),
@@ -247,7 +262,7 @@ def _estimate_memory(
         communication=buffers.gathered + buffers.buckets,
         loading=loading,
         peak=max(pass_peak, update_peak, loading),
-        host=host,
+        host=host + traced.offloaded,
         exporting=_estimate_export_bytes(config, module),
         fits=True,
     )
@@ -325,7 +340,23 @@ def _estimate_buffers(
     # ZeRO-3 releases gathered weights only beyond a number of parameters.
     limits = (zero_settings.get(f"stage3_max_{name}", 10**9) for name in ("live_parameters", "reuse_distance"))
     live = min(_count_bytes(outside) + sum(sizes), int(min(limits)) * FP32)
-    return _Buffers(gathered=max(in_use, live), buckets=bucket)
+    update = _estimate_zero_update_bytes(config, module, int(zero_settings["sub_group_size"]))
+    return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
+
+
+def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_group_size: int) -> int:
+    """Returns the largest copy of gradients that ZeRO-3 makes on the device: one shard in fp64 for the norm, or one
+    sub-group for the update. A sub-group ends with the first shard with which it has `sub_group_size` elements."""
+    if config.deepspeed_or_default.offload_optimizer:
+        return 0
+    trainable = [parameter for _, parameter in module.named_trainable_parameters()]
+    sizes = [size for (size,) in _compute_shard_shapes(trainable, config.cluster.max_workers, by_rows=False)]
+    sub_groups = [0]
+    for size in sizes:
+        if sub_groups[-1] >= sub_group_size:
+            sub_groups.append(0)
+        sub_groups[-1] += size
+    return max(2 * max(sizes), *sub_groups) * FP32
 
 
 def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:
