@@ -17,8 +17,8 @@ from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
-from raylm.models.attention.packed import SEGMENTS, build_packed_arguments, register_segments
-from raylm.models.attention.state_space import set_seq_lengths, split_mixers
+from raylm.models.attention.packed import WITH_PREFIXES, build_packed_arguments, register_segments
+from raylm.models.attention.state_space import find_mixers, set_seq_lengths, split_mixers
 from raylm.models.flops import count_step_flops, list_matrices
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
 from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
@@ -114,7 +114,8 @@ class LossModule(nn.Module):
 
     def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
-        if not (self.shares_prompts and batch.group_sizes and not batch.images):
+        can_share = self.shares_prompts and _get_attention(model) in WITH_PREFIXES  # checks change the implementation
+        if not (can_share and batch.group_sizes and not batch.images):
             return self._run_decoder(model, batch)
         shared = share_prompts(batch)
         return self._run_decoder(model, shared.batch, shared.continues)[shared.copies]
@@ -146,12 +147,15 @@ def _get_attention(model: "PreTrainedModel") -> str:
 def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     """Enables computing the common prefix of the sequences of a group only once, if the hidden states stay the same.
 
-    Only the attention implementation `segments` supports this. Layers with a recurrent state, such as those of Mamba,
-    do not. precision: precision of a step.
+    Implementations of attention that build a mask do not support this. Layers with a recurrent state, such as those of
+    Mamba, are excluded without a test, because their error can be below the tolerance of bf16.
+
+    precision: precision of a step.
     """
     model = unwrap_model(module.model)
     device = next(module.parameters()).device
-    if _get_attention(model) != SEGMENTS:
+    module.shares_prompts = False
+    if _get_attention(model) not in WITH_PREFIXES or find_mixers(model.get_decoder()):
         return
     ids = np.random.default_rng(0).integers(0, model.config.get_text_config().vocab_size, 60).astype(np.int32)
     sequences = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
@@ -166,6 +170,8 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
         module.shares_prompts = _is_close(
             module.compute_hidden_states(model, batch), expected, PROBE_TOLERANCE[precision]
         )
+    if not module.shares_prompts:
+        logger.warning("The model gives other outputs with shared prompts: it computes the prompt of each completion")
     module.train(was_training)
 
 

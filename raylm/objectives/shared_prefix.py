@@ -1,8 +1,9 @@
 """Prefix sharing: computes the common prefix of sequences only once, such as the prompt of several completions.
 
 In a causal model, hidden states depend only on the tokens before them, so the states of a common prefix are the same.
-The prefix becomes one sequence, and the suffix of each sequence becomes another one, which also attends to the prefix.
-The states are then copied to their positions in the batch. Source of the idea: arXiv:2410.20305.
+The prefix becomes one sequence, and the suffix of each sequence becomes another one, which also attends to the prefix
+(models/attention/prefixes.py). The states are then copied to their positions in the batch. Source of the idea:
+arXiv:2410.20305.
 """
 
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
+from raylm.utils.device import copy_to_device
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +32,8 @@ class SharedPrefixBatch:
 
 
 def share_prompts(batch: PackedBatch) -> SharedPrefixBatch:
-    """Removes repeated prefixes from the groups of a batch (`PackedBatch.group_sizes`)."""
-    ids = batch.input_ids[0].cpu().numpy()
+    """Removes repeated prefixes from the groups of a batch (`PackedBatch.group_sizes`). Does not wait for a GPU."""
+    ids = batch.input_ids[0].numpy() if batch.host_input_ids is None else batch.host_input_ids
     ends = batch.seq_lengths.cumsum(0).tolist()
     positions: list[np.ndarray] = []
     continues: list[int] = []
@@ -57,13 +59,14 @@ def share_prompts(batch: PackedBatch) -> SharedPrefixBatch:
         for start, end in group:
             copies += [prefix_positions, add(start + prefix_length, end, prefix_index)]
     device = batch.input_ids.device
-    computed = torch.from_numpy(np.concatenate(positions)).to(device)
-    copied = torch.from_numpy(np.concatenate(copies)).to(device)
+    computed = copy_to_device(torch.from_numpy(np.concatenate(positions)), device)
+    copied = copy_to_device(torch.from_numpy(np.concatenate(copies)), device)
     deduplicated = replace(
         batch,
         input_ids=batch.input_ids[:, computed],
         position_ids=batch.position_ids[:, computed],
         seq_lengths=torch.tensor([len(part) for part in positions]),
+        host_input_ids=None,
     )
     return SharedPrefixBatch(deduplicated, torch.tensor(continues), copied)
 

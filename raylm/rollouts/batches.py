@@ -16,6 +16,10 @@ from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.objectives.shared_prefix import count_common_prefix
 from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
 
+MAX_SHARING_FACTOR = 8
+"""Maximum number of tokens of a micro-batch with all repeated prompts, as a multiple of its capacity. A repeated prompt
+is not computed, but its keys, values and last hidden states need memory."""
+
 
 def build_step_batches(
     table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int, shares_prompts: bool = False
@@ -36,10 +40,12 @@ def build_step_batches(
     token_ids = [np.concatenate(parts) for parts in zip(prompts, completions, strict=True)]
 
     def count_tokens(group: Sequence[int]) -> int:
-        """Returns the number of tokens that a forward pass computes for a group of sequences."""
+        """Returns the number of tokens that a forward pass computes for a group of sequences, or more if
+        MAX_SHARING_FACTOR limits the group."""
         members = [token_ids[index] for index in group]
         repeated = (len(members) - 1) * count_common_prefix(members) if shares_prompts else 0
-        return sum(map(len, members)) - repeated
+        total = sum(map(len, members))
+        return max(total - repeated, math.ceil(total / MAX_SHARING_FACTOR))
 
     rollout_indices, first_rows = index_rollouts(rows)
     rewards = rows["reward"].to_numpy()[first_rows].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, generations)

@@ -25,8 +25,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import numpy as np
-
 os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # modes of PyTorch do not reach the threads of transformers
 GUARD = r"""
 #include <ATen/detail/CUDAHooksInterface.h>
@@ -87,7 +85,7 @@ MIXES_DEVICES = {aten.copy_.default, aten._to_copy.default, aten._foreach_copy_.
 INDEXES = {aten.index.Tensor, aten.index_put_.default, aten.index_put.default, aten._index_put_impl_.default}
 WAITS = {aten._local_scalar_dense.default, aten.nonzero.default, aten.masked_select.default}
 waits: Counter[Any] = Counter()
-"""(`wait` for the GPU or `copy` to it, file:line) -> times."""
+"""(`wait` for the GPU or blocking `copy` to it, file:line) -> times."""
 
 
 def note(kind: str) -> None:
@@ -159,7 +157,7 @@ def run(func: Any, args: Any, kwargs: Any) -> Any:
     masked = func is aten.index.Tensor and any(i is not None and i.dtype == torch.bool for i in args[1])
     if on_gpu and (func in WAITS or masked or (func is aten._to_copy.default and not to_gpu)):
         note("wait")
-    elif to_gpu and not on_gpu and func is aten._to_copy.default:
+    elif to_gpu and not on_gpu and func is aten._to_copy.default and not kwargs.get("non_blocking"):
         note("copy")
     wrappers = {}
 
@@ -264,30 +262,30 @@ def flash(
             f"FlashAttention only support fp16 and bf16, got {one.dtype}"
         )
         assert one.is_cuda and one.ndim == 3 and one.stride(-1) == 1 and one.shape[-1] <= 256
-    assert cu_seqlens_q.is_cuda and cu_seqlens_q.dtype == torch.int32 and isinstance(max_seqlen_q, int)
-    borders = cu_seqlens_q.elem.tolist()
-    assert borders[-1] == len(q) and max(np.diff(borders)) <= max_seqlen_q
+    for boundaries, states, longest in ((cu_seqlens_q, q, max_seqlen_q), (cu_seqlens_k, k, max_seqlen_k)):
+        assert boundaries.is_cuda and boundaries.dtype == torch.int32 and isinstance(longest, int)
+        assert boundaries.elem[-1] == len(states) and boundaries.elem.diff().max() <= longest
+    assert causal and k.shape == v.shape
     copies, parts = q.shape[1] // k.shape[1], []
-    for start, end in pairwise(borders):
-        x, y, z = (
-            one[start:end].transpose(0, 1).float()
-            for one in (q, k.repeat_interleave(copies, 1), v.repeat_interleave(copies, 1))
-        )
+    spans = (pairwise(boundaries.elem.tolist()) for boundaries in (cu_seqlens_q, cu_seqlens_k))
+    for (start, end), (key_start, key_end) in zip(*spans, strict=True):
+        x = q[start:end].transpose(0, 1).float()
+        y, z = (one[key_start:key_end].repeat_interleave(copies, 1).transpose(0, 1).float() for one in (k, v))
         scores = x @ y.transpose(1, 2) * (softmax_scale or q.shape[-1] ** -0.5)
         scores = softcap * torch.tanh(scores / softcap) if softcap else scores
-        place = torch.arange(end - start, device=q.device)
-        distance = place[:, None] - place
-        hidden = (distance < 0) | (distance > (window_size[0] if window_size[0] >= 0 else end))
+        place = torch.arange(key_end - key_start, device=q.device)
+        distance = place[start - end :, None] - place  # the mask is aligned to the bottom right corner
+        hidden = (distance < 0) | (distance > (window_size[0] if window_size[0] >= 0 else key_end))
         parts.append((scores.masked_fill(hidden, -torch.inf).softmax(-1) @ z).transpose(0, 1))
     return torch.cat(parts).to(q.dtype)
 
 
-def varlen(query, key, value, borders, _, longest, __, *, scale, window_size, enable_gqa):
+def varlen(query, key, value, cu_seq_q, cu_seq_k, max_q, max_k, *, scale, window_size, enable_gqa):
     """torch.nn.attention.varlen.varlen_attn, whose kernels are those of flash-attn 2."""
     assert window_size[1] == 0 and query.shape[-1] % 8 == 0
     assert enable_gqa or query.shape[1] == key.shape[1]
     return flash(
-        query, key, value, borders, borders, longest, longest, softmax_scale=scale, causal=True, window_size=window_size
+        query, key, value, cu_seq_q, cu_seq_k, max_q, max_k, softmax_scale=scale, causal=True, window_size=window_size
     )
 
 

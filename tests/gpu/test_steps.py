@@ -3,13 +3,16 @@
 Run by `make test-gpu`. These tests have never run on a GPU.
 """
 
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
+from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
+from tests.gpu.shared_prompts import assert_same_as_unshared
 from tests.tiny import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
@@ -69,6 +72,22 @@ def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
         pytest.importorskip(package)
     unpacked = ["data.packing=false"] if attention in ("sdpa", "eager") else []
     _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), "bf16" if package else "fp32")
+
+
+@pytest.mark.parametrize("option", ["", "checkpointing", "compile"])
+@pytest.mark.parametrize(
+    ("attention", "feature"),
+    [
+        ("segments", "sinks"),
+        *product(["varlen"], ["plain", "window"]),
+        *product(FLASH, ["plain", "window", "softcap"]),
+    ],
+)
+def test_shared_prompts(attention: str, feature: str, option: str) -> None:
+    if module := ATTENTIONS[attention].module:
+        pytest.importorskip(module)
+    torch.compiler.reset()  # otherwise, the cases together exceed the limit of compiled variants
+    assert_same_as_unshared(feature, attention, GPU, option)
 
 
 @pytest.mark.parametrize("objective", ["dpo", "reward", "orpo"])

@@ -271,6 +271,18 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
     assert sorted(batch.num_tokens for batch in computed) == expected
 
 
+@pytest.mark.parametrize(("num_rollouts", "expected"), [(11, [11]), (12, [11, 1])])
+def test_repeated_prompts_fill_at_most_eight_rows(num_rollouts: int, expected: list[int]) -> None:
+    """Sequences of 44 + 1 tokens, and packed sequences of 64. All 12 would be only 56 computed tokens."""
+    one_token = {"completion_ids": [100], "log_probs": [-1.0], "weights_steps": [0]}
+    first = make_round([[1, 0]]).to_pylist()[0] | one_token | {"prompt_ids": [5] * 44}
+    rows = [first | {"sample": sample, "reward": float(sample == 0)} for sample in range(num_rollouts)]
+    config = config_of("grpo", "data.max_seq_len=64")
+    table = pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
+    batches = build_step_batches(table, 0, config, rank=0, world_size=1, shares_prompts=True)
+    assert [len(batch.seq_lengths) for batch in batches] == expected
+
+
 def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> None:
     rows = [
         row | {"status": "failed", "agent_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()

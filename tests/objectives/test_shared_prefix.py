@@ -62,10 +62,22 @@ def test_a_model_with_convolutions_computes_each_side() -> None:
         num_attention_heads=4,
         num_key_value_heads=2,
         layer_types=["conv", "full_attention"],
-        initializer_range=0.5,
+        initializer_range=0.002,  # the convolution changes the outputs by less than the tolerance
     )
     config._attn_implementation = resolve_attention("segments", CPU)
     module = LossModule(AutoModelForCausalLM.from_config(config))
     assert config._attn_implementation == SEGMENTS
+    try_shared_prompts(module, "bf16")
+    assert not module.shares_prompts
+
+
+def test_attention_with_a_mask_computes_each_side(tiny_model_dir: Path) -> None:
+    """Also if it replaces an implementation that shares prompts."""
+    module = LossModule(load_model(ModelConfig(path=str(tiny_model_dir)), CPU))
+    batch = PairRows(2).batch(range(2))
+    expected = module(batch)
+    try_shared_prompts(module)
+    module.model.config._attn_implementation = "eager"
+    torch.testing.assert_close(module(batch), expected)
     try_shared_prompts(module)
     assert not module.shares_prompts

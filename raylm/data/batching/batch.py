@@ -67,6 +67,8 @@ class PackedBatch:
     group: "ProcessGroup | None" = None
     """Sequence parallelism: process group of the ranks among which the tokens are split
     (training/strategies/sequence_parallel.py). seq_lengths are those of the full batch."""
+    host_input_ids: np.ndarray | None = None
+    """After `to` another device: (tokens,) the input_ids, which the host can read without waiting for that device."""
 
     @property
     def num_tokens(self) -> int:
@@ -80,7 +82,10 @@ class PackedBatch:
 
     def to(self, device: torch.device) -> "PackedBatch":
         """Copies the batch to a device, except seq_lengths."""
-        return self._copy(lambda tensor: tensor.to(device, non_blocking=True))
+        batch = self._copy(lambda tensor: tensor.to(device, non_blocking=True))
+        if self.input_ids.is_cpu and not batch.input_ids.is_cpu:
+            return replace(batch, host_input_ids=self.input_ids.numpy()[0])
+        return batch
 
     def pin_memory(self) -> "PackedBatch":
         """Copies the batch to page-locked memory. The host does not wait for copies from there to a GPU."""

@@ -21,11 +21,16 @@ from torch.nn import functional
 from torch.nn.functional import scaled_dot_product_attention
 
 from raylm.errors import ModelError
+from raylm.models.attention.prefixes import accept_prefixes, locate_keys
 from raylm.models.attention.ulysses import attend_by_heads
 from raylm.models.kernels import find_package_problem
+from raylm.utils.device import copy_to_device
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
+FLASH = ("flash_attention_2", "flash_attention_3", "flash_attention_4")
+WITH_PREFIXES = (SEGMENTS, VARLEN, *FLASH)
+"""Names in transformers of the implementations with which sequences can share a prefix (prefixes.py)."""
 
 logger = logging.getLogger(__name__)
 
@@ -114,6 +119,8 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
         return register_segments()
     if name == "varlen":
         return register_varlen()
+    if name in FLASH:
+        return register_flash(name)
     return name
 
 
@@ -159,25 +166,36 @@ def build_packed_arguments(
     sdpa, eager and flex_attention need none: they build a mask from position_ids, which restart at 0 in each sequence.
 
     seq_lengths: (s,) int64, on the CPU.
-    continues: see `segments_attention`.
+    continues: see `locate_keys`. Only for the implementations in WITH_PREFIXES.
     group: process group for sequence parallelism, whose other ranks have the other tokens.
     """
     if implementation in ("sdpa", "eager", "flex_attention"):
         return {}
-    boundaries = torch.zeros(len(seq_lengths) + 1, dtype=torch.int32)
-    torch.cumsum(seq_lengths, 0, out=boundaries[1:])
+    # The kernels of flash-attention read the boundaries on the GPU.
+    boundary_device = torch.device("cpu") if implementation == SEGMENTS else device
+    boundaries = _compute_boundaries(seq_lengths, boundary_device)
+    arguments: dict[str, Tensor | int | ProcessGroup] = {"cu_seq_lens_q": boundaries}
+    key_lengths = seq_lengths
+    if continues is not None:
+        key_positions, key_lengths = locate_keys(seq_lengths, continues)
+        arguments["key_positions"] = copy_to_device(key_positions, device)
+        arguments["key_boundaries"] = _compute_boundaries(key_lengths, boundary_device)
     if implementation == SEGMENTS:
         # Without the maximum length, for which torch.compile would compile each block again.
-        arguments = {"cu_seq_lens_q": boundaries, "continues": continues, "group": group}
-        return {name: value for name, value in arguments.items() if value is not None}
-    longest = int(seq_lengths.max())
-    boundaries = boundaries.to(device)  # the kernels of flash-attention read the boundaries on the GPU
-    return {"cu_seq_lens_q": boundaries, "cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
+        return arguments if group is None else arguments | {"group": group}
+    longest = int(key_lengths.max())  # for the queries, the kernels need only an upper bound
+    return arguments | {"cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
+
+
+def _compute_boundaries(lengths: Tensor, device: torch.device) -> Tensor:
+    boundaries = torch.zeros(len(lengths) + 1, dtype=torch.int32)
+    torch.cumsum(lengths, 0, out=boundaries[1:])
+    return copy_to_device(boundaries, device)
 
 
 HARMLESS_ARGUMENTS = frozenset(
     {
-        *("position_ids", "use_cache", "cu_seq_lens_k", "max_length_q", "max_length_k"),
+        *("position_ids", "use_cache", "max_length_q", "max_length_k"),
         *("output_attentions", "output_hidden_states", "output_router_logits", "return_dict"),
     }
 )
@@ -192,7 +210,7 @@ def segments_attention(
     attention_mask: Tensor | None,
     *,
     cu_seq_lens_q: Tensor | None = None,
-    continues: Tensor | None = None,
+    cu_seq_lens_k: Tensor | None = None,
     dropout: float = 0.0,
     scaling: float | None = None,
     sliding_window: int | None = None,
@@ -204,9 +222,9 @@ def segments_attention(
     """Computes causal attention separately for each of the packed sequences, with the interface of transformers.
 
     query: (1, heads, tokens, head_dim).
-    key, value: (1, kv_heads, tokens, head_dim).
+    key, value: (1, kv_heads, keys, head_dim).
     cu_seq_lens_q: (s + 1,) boundaries of the sequences. None: all tokens are one sequence.
-    continues: (s,) for each sequence the index of an earlier one (its shared prefix) to which it also attends, or -1.
+    cu_seq_lens_k: (s + 1,) their boundaries among the keys, if some have more keys than queries (prefixes.py).
     s_aux: (heads,) attention sinks (GPT-OSS), the score of an additional key without a value.
     softcap: the scores are softcap x tanh(scores / softcap) (Gemma 2).
 
@@ -214,19 +232,15 @@ def segments_attention(
     """
     _check_arguments("segments", module, query, attention_mask, is_causal, kwargs)
     lengths = [query.shape[2]] if cu_seq_lens_q is None else cu_seq_lens_q.diff().tolist()
+    key_lengths = lengths if cu_seq_lens_k is None else cu_seq_lens_k.diff().tolist()
     # The backward pass of `split` joins the gradients once. With slices, each sequence would get a full-length one.
-    queries, keys, values = (part.split(lengths, dim=2) for part in (query, key, value))
-    prefix_indices = [-1] * len(lengths) if continues is None else continues.tolist()
-    outputs = []
-    for index, prefix_index in enumerate(prefix_indices):
-        seq_key = keys[index]
-        seq_value = values[index]
-        if prefix_index >= 0:
-            seq_key = torch.cat([keys[prefix_index], seq_key], dim=2)
-            seq_value = torch.cat([values[prefix_index], seq_value], dim=2)
-        outputs.append(
-            _attend_causally(queries[index], seq_key, seq_value, dropout, scaling, sliding_window, softcap, s_aux)
-        )
+    queries = query.split(lengths, dim=2)
+    keys = key.split(key_lengths, dim=2)
+    values = value.split(key_lengths, dim=2)
+    outputs = [
+        _attend_causally(seq_query, seq_key, seq_value, dropout, scaling, sliding_window, softcap, s_aux)
+        for seq_query, seq_key, seq_value in zip(queries, keys, values, strict=True)
+    ]
     return torch.cat(outputs, dim=2).transpose(1, 2), None
 
 
@@ -296,7 +310,9 @@ def varlen_attention(
     attention_mask: Tensor | None,
     *,
     cu_seq_lens_q: Tensor | None = None,
+    cu_seq_lens_k: Tensor | None = None,
     max_length_q: int = 0,
+    max_length_k: int = 0,
     dropout: float = 0.0,
     scaling: float | None = None,
     sliding_window: int | None = None,
@@ -307,8 +323,8 @@ def varlen_attention(
 
     Soft-capping, attention sinks and dropout are not supported.
 
-    cu_seq_lens_q: on the GPU, int32.
-    max_length_q: length of the longest sequence.
+    cu_seq_lens_q, cu_seq_lens_k: on the GPU, int32.
+    max_length_q, max_length_k: upper bounds for the numbers of queries and keys of a sequence.
     """
     from torch.nn.attention.varlen import varlen_attn
 
@@ -318,16 +334,18 @@ def varlen_attention(
     dtype = query.dtype
     if cu_seq_lens_q is None:
         cu_seq_lens_q = torch.tensor([0, tokens], dtype=torch.int32, device=query.device)
+        cu_seq_lens_k = cu_seq_lens_q
         max_length_q = tokens
+        max_length_k = tokens
     if dtype == torch.float32:  # norms of queries and keys, and rotary positions, return fp32
         dtype = torch.get_autocast_dtype(query.device.type)
     parts = [states[0].transpose(0, 1).to(dtype) for states in (query, key, value)]
     output = varlen_attn(
         *parts,
         cu_seq_lens_q,
-        cu_seq_lens_q,
+        cu_seq_lens_k,
         max_length_q,
-        max_length_q,
+        max_length_k,
         scale=scaling,
         window_size=(-1 if sliding_window is None else sliding_window - 1, 0),
         enable_gqa=query.shape[1] != key.shape[1],
@@ -363,15 +381,24 @@ def register_varlen() -> str:
     """Registers `varlen` with transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-    ALL_ATTENTION_FUNCTIONS.register(VARLEN, varlen_attention)
+    ALL_ATTENTION_FUNCTIONS.register(VARLEN, accept_prefixes(varlen_attention))
     return VARLEN
+
+
+def register_flash(name: str) -> str:
+    """Adds shared prefixes to a flash attention of transformers. Returns its name, by which transformers selects the
+    kernels."""
+    from transformers.integrations.flash_attention import flash_attention_forward
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    ALL_ATTENTION_FUNCTIONS.register(name, accept_prefixes(flash_attention_forward))
+    return name
 
 
 def register_segments() -> str:
     """Registers `segments` with transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-    @torch.compiler.disable
     def attend(
         *args: torch.nn.Module | Tensor | None, group: ProcessGroup | None = None, **kwargs: Any
     ) -> tuple[Tensor, None]:
@@ -379,5 +406,5 @@ def register_segments() -> str:
             return segments_attention(*args, **kwargs)
         return attend_by_heads(segments_attention, group, *args, **kwargs)
 
-    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, attend)
+    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, torch.compiler.disable(accept_prefixes(attend)))
     return SEGMENTS
