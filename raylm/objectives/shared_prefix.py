@@ -16,6 +16,10 @@ from torch import Tensor
 from raylm.data.batching.batch import PackedBatch
 from raylm.utils.device import copy_to_device
 
+MAX_SHARING_FACTOR = 8
+"""Maximum number of tokens of a micro-batch of rollouts with all repeated prompts, as a multiple of its capacity. A
+repeated prompt is not computed, but its keys, values and last hidden states need memory."""
+
 
 @dataclass(frozen=True, slots=True)
 class SharedPrefixBatch:

@@ -23,6 +23,7 @@ from raylm.models.load import build_meta_model
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
+from raylm.objectives.shared_prefix import MAX_SHARING_FACTOR
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
 from raylm.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
 from raylm.planning.trace import TracedMemory, trace_micro_batch
@@ -133,6 +134,7 @@ def estimate_memory_by_strategy(
             tokens=tokens,
             loss_tokens=loss_tokens,
             sequences=sequences,
+            group_size=MAX_SHARING_FACTOR if config.objective.is_online else 1,  # stored pairs count in full
             precision=precision,
             accumulated=accumulated,
             scattered=[p for block in blocks for p in block.parameters()] if scattered else (),

@@ -7,9 +7,10 @@ checkpointing is supported. Memory that kernels allocate internally is not count
 
 import weakref
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
@@ -17,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from raylm.data.batching.batch import PackedBatch
+from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
@@ -56,6 +57,7 @@ def trace_micro_batch(
     tokens: int,
     loss_tokens: int,
     sequences: int,
+    group_size: int = 1,
     precision: str,
     accumulated: bool,
     scattered: Collection[nn.Parameter] = (),
@@ -64,6 +66,7 @@ def trace_micro_batch(
     """Traces one forward and backward pass of a module on the meta device.
 
     tokens, loss_tokens, sequences: size of the micro-batch.
+    group_size: above 1, almost all tokens are a prompt that so many sequences share. `sequences` is then ignored.
     accumulated: whether gradients of an earlier micro-batch exist, as with gradient accumulation.
     scattered: parameters whose gradients leave this rank as soon as they are complete.
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
@@ -85,6 +88,9 @@ def trace_micro_batch(
     model = unwrap_model(module.model)
     module.train()
     batch = _build_meta_batch(tokens, sequences, loss_tokens)
+    module.shares_prompts = group_size > 1
+    if module.shares_prompts:
+        batch = _build_meta_group(tokens, group_size, loss_tokens)
     try:
         with _MetaOperatorMode(loss_tokens, dtype), live:
             hidden = module.compute_hidden_states(model, batch)
@@ -209,6 +215,13 @@ def _backward(loss: Tensor) -> None:
 
 def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
+
+
+def _build_meta_group(tokens: int, group_size: int, loss_tokens: int) -> PackedBatch:
+    """Returns the group with the most repeated keys and values: each completion has one token."""
+    ids = np.zeros(max(0, tokens - group_size) + 1, np.int32)
+    batch = collate([ids] * group_size, [np.ones(len(ids), bool)] * group_size)
+    return replace(batch, group_sizes=(group_size,), loss_tokens=loss_tokens).to(META)
 
 
 def _build_meta_batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:

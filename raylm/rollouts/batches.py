@@ -13,12 +13,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_empty_batch
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.tokenization.table import ROW_ORIGIN
-from raylm.objectives.shared_prefix import count_common_prefix
+from raylm.objectives.shared_prefix import MAX_SHARING_FACTOR, count_common_prefix
 from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
-
-MAX_SHARING_FACTOR = 8
-"""Maximum number of tokens of a micro-batch with all repeated prompts, as a multiple of its capacity. A repeated prompt
-is not computed, but its keys, values and last hidden states need memory."""
 
 
 def build_step_batches(

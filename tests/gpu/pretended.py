@@ -326,9 +326,9 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
             module.__spec__, module.__path__ = importlib.machinery.ModuleSpec("flash_attn", None), []
             module.flash_attn_varlen_func = module.flash_attn_func = module.flash_attn_with_kvcache = flash
             padding.pad_input = padding.unpad_input = None
-            stack.enter_context(
-                mock.patch.dict(sys.modules, {"flash_attn": module, "flash_attn.bert_padding": padding})
-            )
+            for fake in (module, padding):  # patch.dict would also remove the modules that the block imports
+                sys.modules[fake.__name__] = fake
+                stack.callback(sys.modules.pop, fake.__name__)
             version, yes = importlib.metadata.version, lambda *_, **__: True
             found = mock.patch.object(
                 importlib.metadata, "version", lambda n: "2.8.3" if n == "flash-attn" else version(n)
