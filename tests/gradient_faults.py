@@ -36,18 +36,28 @@ def _detach_keys(
 def _leak(attend: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """The backward pass ignores the boundaries of the sequences."""
     right, _ = attend(*arguments, **options)
-    leaky, _ = attend(*arguments, **options | {"cu_seq_lens_q": None, "continues": None})
+    leaky, _ = attend(*arguments, **options | {"cu_seq_lens_q": None, "cu_seq_lens_k": None})
     return right.detach() + (leaky - leaky.detach()), None
 
 
+def _detach_shared_keys(
+    attend: Callable[..., Any], module: Any, query: Tensor, key: Tensor, *more: Any, **options: Any
+) -> Any:
+    has_prefixes = key.shape[2] > query.shape[2]
+    return attend(module, query, scale_gradient(key, 0 if has_prefixes else 1), *more, **options)
+
+
 FAULTS: dict[str, Callable[..., Any]] = {"scale": partial(_scale_queries, 2), "leak": _leak, "missing": _detach_keys}
-_SMALL_FAULTS = {"small": partial(_scale_queries, 1.1)}
+_OTHER_FAULTS = {"small": partial(_scale_queries, 1.1), "shared": _detach_shared_keys}
 
 
 def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
-    """Within the block, runs that start have a fault in `segments` or `varlen`. fault: a key of FAULTS, or `small`."""
+    """Within the block, runs that start have a fault in `segments` or `varlen`.
+
+    fault: a key of FAULTS, `small`, or `shared` for a fault that only shared prompts have.
+    """
     name = f"{attention}_attention"
-    return mock.patch.object(packed, name, partial((FAULTS | _SMALL_FAULTS)[fault], getattr(packed, name)))
+    return mock.patch.object(packed, name, partial((FAULTS | _OTHER_FAULTS)[fault], getattr(packed, name)))
 
 
 @contextmanager

@@ -99,11 +99,12 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
 def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
     """Takes a step with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norm."""
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import Rows, make_config, run_in_process
+    from tests.training.support import PairRows, Rows, make_config, run_in_process
 
+    rows = PairRows() if "objective.name=dpo" in settings else Rows()
     common = ["training.max_steps=1", "training.precision=bf16", "checkpoint.asynchronous=false"]
     with pretended_gpu(), plant_fault(fault, "varlen"), record_messages() as messages:
-        lines = run_in_process(make_config(model, folder, *common, *settings), Rows(), device=GPU)
+        lines = run_in_process(make_config(model, folder, *common, *settings), rows, device=GPU)
     return messages, [line["train/grad_norm"] for line in lines if "train/loss" in line]
 
 
@@ -114,6 +115,12 @@ def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks,
     assert message.endswith("the run uses segments attention instead")
     unchecked = ["model.attention=segments", "training.check_gradients=false"]
     assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
+
+
+def test_prompts_are_not_shared_if_only_that_has_wrong_gradients(process: Ranks, model: Path, tmp_path: Path) -> None:
+    settings = ["objective.name=dpo", "model.attention=varlen"]
+    [([message], _)] = process.run(1, train_with_fault, model, tmp_path, "shared", settings)
+    assert message.startswith("with shared prompts, the gradient of model.")
 
 
 def test_a_named_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:

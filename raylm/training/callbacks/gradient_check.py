@@ -202,6 +202,8 @@ def _list_suspects(run: Run, path: ComputePath) -> Iterator[tuple[str, ComputePa
         yield "training.compile", replace(path, compiles=False), "Set training.compile=false."
     if training.gradient_checkpointing:
         remedy = "Set training.gradient_checkpointing=false."
+        if training.gradient_checkpointing == "offload":
+            remedy = "Set training.gradient_checkpointing=true, which does not offload, or false."
         yield "training.gradient_checkpointing", replace(path, checkpoints_all=False), remedy
     if run.config.method.quantized:
         yield "training.method=qlora", replace(path, all_4bit_kernels=False), "Set training.method=lora."

@@ -3,18 +3,18 @@
 import pkgutil
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.attention import packed
+from raylm.training.strategies.single import SingleStrategy
 from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages, scale_gradient
 from tests.models import test_families as families
 from tests.ranks import Ranks, train_rank
-from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
+from tests.vision_models import build_vision_model
 
 CHECK = "training.check_gradients=true"
 LISA = ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"]
@@ -54,7 +54,7 @@ def test_cpus_are_not_checked_by_default(tiny_model_dir: Path, tmp_path: Path) -
             "loss.label_smoothing=0.3",
             CHECKPOINTING,
         ],
-        [*LISA, "training.precision=bf16"],
+        [*LISA, "training.precision=bf16", "training.gradient_checkpointing=offload"],
     ],
     ids=["random", "lisa"],
 )
@@ -75,6 +75,13 @@ def test_rounding_that_changes_the_expert_of_a_token_raises_no_alarm(tmp_path: P
     assert message.startswith(AGREE)
 
 
+@pytest.mark.parametrize("setting", ["training.vision_tower=true", "training.method=lora"])
+def test_a_vision_model_raises_no_alarm(setting: str, tmp_path: Path) -> None:
+    model = build_vision_model("gemma3", tmp_path / "model")
+    [message] = _check(model, tmp_path / "run", CHECK, setting, CHECKPOINTING, "training.precision=bf16")
+    assert message.startswith(AGREE)
+
+
 def test_a_small_difference_only_warns(tiny_model_dir: Path, tmp_path: Path) -> None:
     with plant_fault("small", "segments"):
         [message] = _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
@@ -88,15 +95,17 @@ def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -
     assert message.endswith("the run uses eager attention instead")
 
 
-def test_prompts_are_not_shared_if_only_that_is_wrong(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def attend(module: Any, query: Any, *more: Any, right: Any = packed.segments_attention, **options: Any) -> Any:
-        return right(module, scale_gradient(query, 2 if "continues" in options else 1), *more, **options)
+def test_a_single_process_holds_one_gradient_at_a_time(tiny_model_dir: Path, tmp_path: Path) -> None:
+    module = load_module(make_config(tiny_model_dir, tmp_path), CPU, "fp32")
+    strategy = SingleStrategy(module, lambda _: torch.optim.SGD(module.parameters()), CPU)
+    counts = []
 
-    monkeypatch.setattr(packed, "segments_attention", attend)
-    [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=simpo", "model.attention=segments")
-    assert message.startswith("with shared prompts")
+    def count(*_: object) -> None:
+        counts.append(sum(parameter.grad is not None for parameter in module.parameters()))
+
+    strategy.inspect_gradients(Rows().batch([0]), nullcontext(), count)
+    count()
+    assert counts == [1] * len(list(module.parameters())) + [0]
 
 
 @pytest.mark.parametrize(
@@ -137,6 +146,7 @@ def train_checked(
         ["training.strategy=ddp"],
         ["training.strategy=deepspeed", "deepspeed.stage=2"],
         pytest.param([*SHARDED["fsdp"], *LISA, CHECKPOINTING, "training.precision=bf16"], marks=pytest.mark.slow),
+        pytest.param(["training.strategy=ddp", *LISA, "training.precision=bf16"], marks=pytest.mark.slow),
         pytest.param([*SHARDED["fsdp"], "training.method=qlora"], marks=pytest.mark.slow),
         pytest.param([*ZERO3, *LISA, CHECKPOINTING, "training.precision=bf16"], marks=pytest.mark.slow),
         pytest.param([*ZERO3, "training.method=lora", "deepspeed.offload_optimizer=true"], marks=pytest.mark.slow),
