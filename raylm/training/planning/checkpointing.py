@@ -78,9 +78,7 @@ class _Demand:
         return f"{format_gib(self.needed)}{usable} GiB of {self.memory} memory"
 
 
-def choose_checkpointing(
-    config: TrainConfig, limits: MemoryLimits, device: torch.device, precision: str
-) -> CheckpointingChoice:
+def choose_checkpointing(config: TrainConfig, limits: MemoryLimits, precision: str) -> CheckpointingChoice:
     """Returns the fastest setting that leaves MARGIN of the limits free. Reads no weights.
 
     If no setting does, returns the one that exceeds the limits least. If the run cannot be planned, returns `true`.
@@ -90,7 +88,7 @@ def choose_checkpointing(
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
     if not model.supports_gradient_checkpointing:
         return CheckpointingChoice(False, f"{type(model).__name__} does not support it")
-    unplanned = _find_unplanned_part(config, model, device, precision)
+    unplanned = _find_unplanned_part(config, model)
     bound = compute_upper_bound(config, model, is_planned=not unplanned)
     demands = _list_demands(limits, gpu=bound, host=bound)
     if _fits(demands):
@@ -129,13 +127,16 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
     return total
 
 
-def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel", device: torch.device, precision: str) -> str:
+def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel") -> str:
     """Returns the part of a run whose activations the planner does not count, or an empty string."""
     if find_mixers(model):  # their memory depends on the installed kernels
         return "state-space layers"
     if config.training.vision_tower and get_vision_modules(model):
         return "a trained vision tower"
-    if select_attention(config.model, model.config, device, precision=precision) == "eager":
+    attention: str = config.model.attention
+    if attention == "auto":  # asked for a CPU, because plans for GPUs are also made on machines without one
+        attention = select_attention(config.model, model.config, torch.device("cpu"), precision="fp32")
+    if attention == "eager":
         return "eager attention"
     return ""
 

@@ -133,7 +133,7 @@ def plan_training(
         limits = MemoryLimits(None, limit)
         if on_gpu:
             limits = MemoryLimits(limit, (node_limit or math.inf) / node_workers - PROCESS_BYTES)
-        choice = choose_checkpointing(config, limits, device, precision)
+        choice = choose_checkpointing(config, limits, precision)
         config = config.replace_checkpointing(choice.setting)
         checkpointing = f"auto uses {choice.describe()}"
     module, trainable = _build_meta_module(config, precision)

@@ -59,7 +59,7 @@ def resolve_checkpointing(
     choices: list[CheckpointingChoice | None] = [None]
     if rank == 0:
         limits = find_limits(ranks, has_engines=config.rollout is not None)
-        choices = [_choose_and_log(_describe_attempt(config, world_size), limits, device, precision)]
+        choices = [_choose_and_log(_describe_attempt(config, world_size), limits, precision)]
     if world_size > 1:
         dist.broadcast_object_list(choices, src=0, device=device)
     assert choices[0] is not None
@@ -103,10 +103,8 @@ def _describe_attempt(config: TrainConfig, world_size: int) -> TrainConfig:
     return config.model_copy(update={"training": training, "cluster": cluster})
 
 
-def _choose_and_log(
-    config: TrainConfig, limits: MemoryLimits, device: torch.device, precision: str
-) -> CheckpointingChoice:
-    choice = choose_checkpointing(config, limits, device, precision)
+def _choose_and_log(config: TrainConfig, limits: MemoryLimits, precision: str) -> CheckpointingChoice:
+    choice = choose_checkpointing(config, limits, precision)
     level = logging.INFO if choice.is_certain else logging.WARNING
     logger.log(level, "training.gradient_checkpointing=auto uses %s", choice.describe())
     return choice

@@ -20,7 +20,7 @@ from raylm.training.planning.checkpointing import (
     compute_upper_bound,
 )
 from tests.models import test_families as families
-from tests.training.support import CPU, make_config
+from tests.training.support import make_config
 
 GIB = 2**30
 UNLIMITED = MemoryLimits(math.inf, math.inf)
@@ -47,7 +47,7 @@ def estimate(config: TrainConfig, setting: Setting, precision: str = "fp32") -> 
 def choose(config: TrainConfig, gpu: float | None, host: float) -> CheckpointingChoice:
     """gpu, host: bytes without the margin."""
     limits = MemoryLimits(gpu and gpu / (1 - MARGIN), host / (1 - MARGIN))
-    return choose_checkpointing(config, limits, CPU, "fp32")
+    return choose_checkpointing(config, limits, "fp32")
 
 
 @pytest.fixture

@@ -281,6 +281,8 @@ def test_a_plan_shows_what_auto_chooses(make_plan: Any) -> None:
     tight = make_plan(memory_gib=(PROCESS_BYTES + roomy.chosen.peak + roomy.chosen.host) / 2**30)
     assert tight.gradient_checkpointing is True
     assert tight.chosen.activations < roomy.chosen.activations
+    on_gpu = make_plan("cluster.use_gpu=true", memory_gib=80)  # also on a machine without one
+    assert on_gpu.checkpointing.endswith("of 72.00 GiB of GPU memory")
 
 
 def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
