@@ -10,7 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
+from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
@@ -68,7 +70,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[str], has_flash: bool) -> Any:
-    """Returns the losses of two steps on the CPU and on the pretended GPU."""
+    """Returns the losses of two steps on the CPU and on the pretended GPU. The gradient check raises no alarm."""
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
 
@@ -79,8 +81,10 @@ def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[
         return [line["train/loss"] for line in run_in_process(config, rows(), device=device) if "train/loss" in line]
 
     expected = run("cpu", CPU, *(one for one in settings if "attention=" not in one))
-    with pretended_gpu(has_flash=has_flash):
-        return expected, run("gpu", GPU, *settings, "training.precision=bf16")
+    with pretended_gpu(has_flash=has_flash), record_messages() as messages:
+        found = run("gpu", GPU, *settings, "training.precision=bf16")
+    assert [message.startswith(AGREE) for message in messages] == [True], messages
+    return expected, found
 
 
 @pytest.mark.parametrize("has_flash", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["varlen", "flash"])
@@ -90,6 +94,39 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
     settings = [one.format(teacher=teacher) for one in SETTINGS[name]]
     [(expected, found)] = process.run(1, train, model, tmp_path, settings, has_flash)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
+
+
+def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
+    """Takes a step with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norm."""
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.training.support import PairRows, Rows, make_config, run_in_process
+
+    rows = PairRows() if "objective.name=dpo" in settings else Rows()
+    common = ["training.max_steps=1", "training.precision=bf16", "checkpoint.asynchronous=false"]
+    with pretended_gpu(), plant_fault(fault, "varlen"), record_messages() as messages:
+        lines = run_in_process(make_config(model, folder, *common, *settings), rows, device=GPU)
+    return messages, [line["train/grad_norm"] for line in lines if "train/loss" in line]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks, model: Path, tmp_path: Path) -> None:
+    [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "auto", fault, [])
+    assert message.startswith("with varlen attention, the gradient of model.")
+    assert message.endswith("the run uses segments attention instead")
+    unchecked = ["model.attention=segments", "training.check_gradients=false"]
+    assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
+
+
+def test_prompts_are_not_shared_if_only_that_has_wrong_gradients(process: Ranks, model: Path, tmp_path: Path) -> None:
+    settings = ["objective.name=dpo", "model.attention=varlen"]
+    [([message], _)] = process.run(1, train_with_fault, model, tmp_path, "shared", settings)
+    assert message.startswith("with shared prompts, the gradient of model.")
+
+
+def test_a_named_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
+    settings = ["model.attention=varlen", "training.method=lora"]
+    with pytest.raises(ModelError, match=r"model.attention=varlen: the gradient of .* Set model.attention=segments"):
+        process.run(1, train_with_fault, model, tmp_path, "leak", settings)
 
 
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:
@@ -177,6 +214,74 @@ def test_auto_trains_packed_rows_of_each_family(family: str, has_flash: bool, pr
     others |= {} if has_flash else {"gemma2": "flex_attention", "seed_oss": SEGMENTS}  # capped scores, dropout
     expected = others.get(family, expected)
     assert process.run(1, chosen_attention, family, has_flash) == [expected]
+
+
+def compare_shared_prompts(rank: int, world_size: int, attention: str, feature: str, option: str) -> None:
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.gpu.shared_prompts import assert_same_as_unshared
+
+    with pretended_gpu(has_flash=True):
+        assert_same_as_unshared(feature, attention, GPU, option)
+
+
+@pytest.mark.parametrize(
+    ("attention", "feature", "option"),
+    [
+        ("varlen", "plain", ""),
+        ("varlen", "window", "checkpointing"),
+        ("flash_attention_2", "plain", "checkpointing"),
+        ("flash_attention_2", "softcap", ""),
+        ("segments", "sinks", ""),
+    ],
+)
+def test_shared_prompts_change_no_output_or_gradient(attention: str, feature: str, option: str, process: Ranks) -> None:
+    process.run(1, compare_shared_prompts, attention, feature, option)
+
+
+def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
+    """Returns whether a model shares prompts if the causal mask of the kernel starts at the first key of a sequence."""
+    from unittest import mock
+
+    from raylm.objectives.module import try_shared_prompts, verify_model_outputs
+    from tests.gpu.pretended import GPU, pretended_gpu, varlen
+    from tests.gpu.shared_prompts import build_module
+
+    def misaligned(query: Any, key: Any, value: Any, cu_seq_q: Any, cu_seq_k: Any, *more: int, **options: Any) -> Any:
+        spans = zip(cu_seq_k.tolist(), cu_seq_q.diff().tolist(), strict=False)
+        first = [start + offset for start, length in spans for offset in range(length)]
+        return varlen(query, key[first], value[first], cu_seq_q, cu_seq_q, *more, **options)
+
+    with pretended_gpu(), mock.patch("torch.nn.attention.varlen.varlen_attn", misaligned):
+        module = build_module("plain", "varlen", GPU)
+        verify_model_outputs(module, "tiny", packing=True, precision="bf16")  # without sharing, the kernel is right
+        try_shared_prompts(module, "bf16")
+        return module.shares_prompts
+
+
+def test_a_kernel_with_another_alignment_turns_sharing_off(process: Ranks) -> None:
+    assert process.run(1, shares_with_misaligned_kernel) == [False]
+
+
+def waits_of_shared_prompts(rank: int, world_size: int, attention: str) -> list[Any]:
+    """Returns where the host waits for the GPU or for a copy in a forward and backward pass."""
+    from raylm.utils.device import autocast
+    from tests.gpu.pretended import GPU, pretended_gpu, waits
+    from tests.gpu.shared_prompts import build_module, make_batch
+
+    with pretended_gpu(has_flash=True):
+        module = build_module("plain", attention, GPU)
+        module.shares_prompts = True
+        waits.clear()
+        with autocast("bf16", GPU):
+            states = module.compute_hidden_states(module.model, make_batch().to(GPU))
+        states.sum().backward()
+    return [place.split(":")[0] for _, place in waits.elements()]
+
+
+@pytest.mark.parametrize(("attention", "expected"), [("varlen", []), ("flash_attention_2", ["masking_utils.py"])])
+def test_shared_prompts_add_no_wait(attention: str, expected: list[str], process: Ranks) -> None:
+    """For flash attention, transformers always reads the positions once."""
+    assert process.run(1, waits_of_shared_prompts, attention) == [expected]
 
 
 def first_program(rank: int, world_size: int) -> str:
