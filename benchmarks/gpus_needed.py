@@ -48,8 +48,8 @@ def gpus_needed(folder: Path, method: str) -> str:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.models.structure import get_decoder_blocks
-    from raylm.training.planning.estimate import _build_meta_module
     from raylm.training.planning.memory import _estimate_memory
+    from raylm.training.planning.meta_module import build_meta_module
     from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:
@@ -61,7 +61,7 @@ def gpus_needed(folder: Path, method: str) -> str:
             TrainConfig, {"model": {"path": str(folder)}, "data": data, "training": training, "cluster": cluster}
         )
 
-    module, _ = _build_meta_module(config_of(2), "bf16")
+    module, _ = build_meta_module(config_of(2), "bf16")
     blocks = list(get_decoder_blocks(module.model))
 
     @cache

@@ -1,7 +1,7 @@
 """Measures the memory of LISA and of the longest QLoRA row on GPUs, next to the planned numbers of the documentation.
 
     python benchmarks/gpu/targets.py [--only NAME,NAME]    about 20 minutes, most of them for the longest row
-    python benchmarks/gpu/targets.py --rehearse            with tiny models: on a pretended GPU, and FSDP on two CPUs
+    python benchmarks/gpu/targets.py --rehearse            tiny models on a pretended GPU; FSDP and QLoRA on CPUs
 
 All cases use bf16 steps, gradient checkpointing and AdamW, with a loss on every token. Weights and tokens are random,
 so nothing is downloaded. LISA selects other blocks after two steps, and the peak includes that and the loading. Prints
@@ -33,7 +33,6 @@ import psutil
 import torch
 import torch.distributed as dist
 from accelerate import init_empty_weights
-from raylm.training.planning.meta_module import build_meta_module
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from raylm.config.load import load_config
@@ -44,6 +43,7 @@ from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.step import train_step
 from raylm.training.strategies.registry import build_strategy
 from raylm.utils.device import measure_memory
@@ -238,6 +238,8 @@ def run_case(name: str, folder: Path) -> dict[str, float | str | None]:
     try:
         if case.num_gpus > 1:
             return result | measure_on_ranks(name, folder)
+        if IS_REHEARSAL and config.method.quantized:  # the weights of bitsandbytes cannot be on a pretended GPU
+            return result | measure(config, torch.device("cpu"))
         with use_gpu():
             return result | measure(config, torch.device("cuda", 0))
     except Exception as error:  # the other cases may still work
