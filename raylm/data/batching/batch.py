@@ -68,7 +68,7 @@ class PackedBatch:
     """Sequence parallelism: process group of the ranks among which the tokens are split
     (training/strategies/sequence_parallel.py). seq_lengths are those of the full batch."""
     host_input_ids: np.ndarray | None = None
-    """After `to` another device: (tokens,) the input_ids, which the host can read without waiting for that device."""
+    """A batch with groups after `to` a GPU: (tokens,) the input_ids, which the host can read without waiting."""
 
     @property
     def num_tokens(self) -> int:
@@ -83,7 +83,7 @@ class PackedBatch:
     def to(self, device: torch.device) -> "PackedBatch":
         """Copies the batch to a device, except seq_lengths."""
         batch = self._copy(lambda tensor: tensor.to(device, non_blocking=True))
-        if self.input_ids.is_cpu and not batch.input_ids.is_cpu:
+        if self.group_sizes and self.input_ids.is_cpu and not batch.input_ids.is_cpu:
             return replace(batch, host_input_ids=self.input_ids.numpy()[0])
         return batch
 

@@ -33,6 +33,8 @@ _BYTES_PER_LOGIT = 24
 _LOSS_CHUNK_TOKENS = 1024
 _ADAPTER_FACTOR = 2
 """Dropout and DoRA keep further copies of the inputs and outputs of a matrix."""
+_SHARED_PROMPT_FACTOR = 2
+"""Rollouts repeat the keys, values and last hidden states of their prompt."""
 _UNPLANNED_FACTOR = 16
 """For the activations of layers that the planner does not count."""
 
@@ -116,6 +118,8 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
     activations = tokens * features * _BYTES_PER_FEATURE
     if config.method.adapter:
         activations *= _ADAPTER_FACTOR
+    if config.objective.is_online:
+        activations *= _SHARED_PROMPT_FACTOR
     if not is_planned:
         activations *= _UNPLANNED_FACTOR
     logits = min(tokens, _LOSS_CHUNK_TOKENS) * model.config.get_text_config().vocab_size

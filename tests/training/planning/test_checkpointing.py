@@ -73,6 +73,16 @@ def test_the_fastest_setting_that_fits_is_chosen(config: TrainConfig) -> None:
     assert choice.reason.startswith("no setting leaves 10% of the memory free: a rank needs 0.0")
 
 
+def test_rollouts_count_the_repeated_keys_and_values_of_a_prompt(tiny_model_dir: Path, tmp_path: Path) -> None:
+    length = "data.max_seq_len=16384"
+    online = make_config(tiny_model_dir, tmp_path, length, "objective.name=grpo", "rollout.rewards=a.py:f")
+    needed, _ = estimate(online, False)
+    unshared, _ = estimate(make_config(tiny_model_dir, tmp_path, length), False)
+    repeated = 8 * 16376 * 2 * 2 * 16 * 4  # prompts, tokens, layers, keys and values, kv_heads x head_dim, fp32
+    assert unshared + repeated < needed < 4 * unshared
+    assert needed < compute_upper_bound(online, build_meta_model(online.model))
+
+
 def test_a_cpu_does_not_offload(config: TrainConfig) -> None:
     choice = choose(config, None, 1000)
     assert (choice.setting, choice.is_certain) == (True, False)
