@@ -4,6 +4,7 @@ import multiprocessing
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
+from raylm.utils.dtypes import DTYPES
 from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
@@ -26,7 +28,7 @@ SETTINGS = {
     "full": ["training.gradient_checkpointing=true"],
     "flex": ["model.attention=flex_attention"],
     "lora": ["training.method=lora", "training.gradient_checkpointing=offload"],
-    "lisa": ["training.method=lisa", "lisa.num_active_layers=1"],
+    "lisa": ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"],
     "dpo": ["objective.name=dpo"],
     "reward": ["objective.name=reward"],
     "distill": ["objective.name=distill", "objective.teacher={teacher}"],
@@ -167,6 +169,43 @@ def offload_automatically(rank: int, world_size: int, model: Path, folder: Path)
 
 def test_a_small_gpu_keeps_the_inputs_of_blocks_in_the_host(process: Ranks, model: Path, tmp_path: Path) -> None:
     assert process.run(1, offload_automatically, model, tmp_path) == [("offload", ["cpu", "cpu"])]
+
+
+def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str) -> list[tuple[set[Any], set[Any]]]:
+    """Returns the devices and data types of the first block's matrices and of the exact values: after loading, while
+    it is trained, and when it is frozen again."""
+    from raylm.optim.build import build_optimizer
+    from raylm.training.strategies.registry import build_strategy
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.training.support import load_module, make_config
+
+    config = make_config(model, Path("unused"), *SETTINGS["lisa"], f"training.precision={precision}")
+    with pretended_gpu():
+        module = load_module(config, GPU, precision)
+        assert not any(weight.is_cuda for weight in module.parameters()), "the files have fp32"
+        build = partial(build_optimizer, config=config.optimizer)
+        strategy = build_strategy(config, module, build, GPU, precision=precision, world_size=1)
+        assert strategy.parking is not None
+        names = frozenset(name for name, weight in module.named_trainable_parameters() if ".0.mlp" in name)
+        located = []
+        for selected in (None, names, frozenset[str]()):
+            if selected is not None:
+                strategy.train_only(selected)
+            matrices = [module.model.get_parameter(name) for name in names]
+            exact = [values for name, values in strategy.parking.host_values.items() if name in names]
+            located.append((_describe(matrices), _describe(exact)))
+    return located
+
+
+def _describe(tensors: list[Any]) -> set[Any]:
+    return {(tensor.device.type, tensor.dtype) for tensor in tensors}
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+def test_lisa_keeps_exact_values_of_frozen_blocks_on_the_host(precision: str, process: Ranks, model: Path) -> None:
+    [located] = process.run(1, locate_lisa_weights, model, precision)
+    parked = ({("cuda", DTYPES[precision])}, {("cpu", DTYPES["fp32"])})
+    assert located == [parked, ({("cuda", DTYPES["fp32"])}, set()), parked]
 
 
 def chosen_attention(rank: int, world_size: int, family: str, has_flash: bool) -> str:

@@ -4,6 +4,7 @@ import math
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -243,6 +244,23 @@ def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
     for step, value in ((1, 0.0), (2, 1.0)):
         path = tmp_path / f"step-{step:08d}"
         assert open_state(path, read_meta(path))["a"].unique().tolist() == [value]
+
+
+def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread does not start until both tensors have changed, so the file shows which one was copied."""
+    pieces = {"copied": Piece(torch.zeros(2), 0, (2,)), "constant": Piece(torch.zeros(2), 0, (2,), is_constant=True)}
+    threads: list[threading.Thread] = []
+    writer = CheckpointWriter(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", lambda thread: threads.append(thread))
+        writer.save(pieces, CheckpointMeta(1, {}))
+    for piece in pieces.values():
+        piece.values.fill_(1)
+    threads[0].start()
+    writer.wait()
+    path = tmp_path / "step-00000001"
+    written = {name: values.tolist() for name, values in open_state(path, read_meta(path)).items()}
+    assert written == {"copied": [0, 0], "constant": [1, 1]}
 
 
 def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:

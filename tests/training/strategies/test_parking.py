@@ -38,6 +38,7 @@ LISA = (
 )
 DDP = ("training.strategy=ddp", "cluster.num_workers=2")
 FSDP = ("training.strategy=fsdp", "cluster.num_workers=2")
+HSDP = (*FSDP, "cluster.num_workers=4", "fsdp.shard_size=2", "training.global_batch_size=4", "training.num_epochs=4")
 MLP_SIZE = 67
 """No number of ranks divides it."""
 BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * MLP_SIZE * 32
@@ -110,10 +111,10 @@ def test_these_runs_select_a_block_again_and_never_select_another(models: dict[s
         ("bf16", (*FSDP, "training.gradient_checkpointing=true")),
         pytest.param("fp32", (), marks=SLOW),
         pytest.param("bf16", ("training.gradient_checkpointing=true", "optimizer.name=adamw_8bit"), marks=SLOW),
-        pytest.param("bf16", (*DDP, "training.global_batch_size=4"), marks=SLOW),
+        pytest.param("bf16", (*DDP, "training.global_batch_size=4", "training.num_epochs=4"), marks=SLOW),
         pytest.param("fp32", (*FSDP, "optimizer.name=muon"), marks=SLOW),
         pytest.param("fp16", (*FSDP, "training.freeze=[q_proj, layers.1.mlp, embed_tokens]"), marks=SLOW),
-        pytest.param("bf16", (*FSDP, "fsdp.shard_size=1"), marks=SLOW),
+        pytest.param("bf16", HSDP, marks=SLOW),
         pytest.param(
             "fp16",
             (*FSDP, "fsdp.reshard_after_forward=false", "data.eval=x.json", "training.eval_interval_steps=1"),
@@ -138,7 +139,8 @@ def test_one_process_trains_resumes_and_exports_as_without_parking(
     exports = ("export.enabled=true", "export.dtype=fp32")
     expected = _train(pool, model, tmp_path / "plain", exports, parks=False)
     parked = _train(pool, model, tmp_path / "parked", exports, parks=True)
-    resumed = _train(pool, model, tmp_path / "resumed", (), parks=True, start=(3, parked.find_checkpoint(3)))
+    checks = ("training.check_gradients=true",)  # selects a block before the checkpoint is read
+    resumed = _train(pool, model, tmp_path / "resumed", checks, parks=True, start=(3, parked.find_checkpoint(3)))
     assert parked.losses == expected.losses
     assert parked.count_differences(expected) == resumed.count_differences(expected) == 0
     folders = [run.folder / "export" for run in (parked, expected)]
