@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from logging.handlers import BufferingHandler
 from typing import Any
@@ -54,8 +54,10 @@ _OTHER_FAULTS = {"small": partial(_scale_queries, 1.1), "shared": _detach_shared
 def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
     """Within the block, runs that start have a fault in `segments` or `varlen`.
 
-    fault: a key of FAULTS, `small`, or `shared` for a fault that only shared prompts have.
+    fault: a key of FAULTS, `small`, `shared` for a fault that only shared prompts have, or empty for none.
     """
+    if not fault:
+        return nullcontext()
     name = f"{attention}_attention"
     return mock.patch.object(packed, name, partial((FAULTS | _OTHER_FAULTS)[fault], getattr(packed, name)))
 

@@ -97,7 +97,7 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
 
 
 def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
-    """Takes a step with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norm."""
+    """Trains with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norms."""
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import PairRows, Rows, make_config, run_in_process
 
@@ -115,6 +115,14 @@ def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks,
     assert message.endswith("the run uses segments attention instead")
     unchecked = ["model.attention=segments", "training.check_gradients=false"]
     assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
+
+
+def test_the_check_changes_no_step_with_loss_scaling(process: Ranks, model: Path, tmp_path: Path) -> None:
+    settings = ["training.precision=fp16", "training.max_steps=2"]
+    [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "checked", "", settings)
+    assert message.startswith(AGREE)
+    unchecked = [*settings, "training.check_gradients=false"]
+    assert process.run(1, train_with_fault, model, tmp_path / "unchecked", "", unchecked) == [([], norms)]
 
 
 def test_prompts_are_not_shared_if_only_that_has_wrong_gradients(process: Ranks, model: Path, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import pkgutil
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,7 @@ def test_rounding_that_changes_the_expert_of_a_token_raises_no_alarm(tmp_path: P
     assert message.startswith(AGREE)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("setting", ["training.vision_tower=true", "training.method=lora"])
 def test_a_vision_model_raises_no_alarm(setting: str, tmp_path: Path) -> None:
     model = build_vision_model("gemma3", tmp_path / "model")
@@ -126,12 +128,43 @@ def test_the_error_names_the_setting(
     assert error.value.where == where
 
 
+@pytest.mark.slow
+def test_compiled_blocks_are_checked_and_then_used(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backend runs the traced graphs without a C++ compiler, and multiplies the gradients of their outputs."""
+    graphs = []
+
+    def count_graphs(name: str, factor: float, *settings: str) -> int:
+        def backend(graph: Any, _: Any) -> Any:
+            graphs.append(graph)
+            return lambda *inputs: [
+                scale_gradient(output, factor) if torch.is_tensor(output) else output for output in graph(*inputs)
+            ]
+
+        graphs.clear()
+        torch.compiler.reset()
+        config = make_config(
+            tiny_model_dir, tmp_path / name, "training.compile=true", "training.max_steps=1", *settings
+        )
+        with monkeypatch.context() as patch:
+            patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+            run_in_process(config, Rows())
+        return len(graphs)
+
+    assert count_graphs("checked", 1, CHECK) == count_graphs("unchecked", 1) > 0
+    _assert_same_checkpoints(tmp_path / "checked", tmp_path / "unchecked")
+    with pytest.raises(ModelError, match="compile=false"):
+        count_graphs("wrong", 2, CHECK)
+    torch.compiler.reset()
+
+
 def train_checked(
     rank: int, world_size: int, config: TrainConfig, fault: str = "", start_from: Path | None = None
 ) -> list[str]:
     """Returns the messages of the check, or its error."""
     start = 1 if start_from else 0
-    with plant_fault(fault, "segments") if fault else nullcontext(), record_messages() as messages:
+    with plant_fault(fault, "segments"), record_messages() as messages:
         try:
             train_rank(rank, world_size, config, Rows(), start, start_from)
         except ModelError as error:
