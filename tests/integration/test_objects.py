@@ -82,7 +82,7 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
     shutil.rmtree(run / "checkpoints/step-00000004")
     with pytest.raises(CheckpointError, match=r"data\.eval\.0: has other rows"):
-        in_driver.train(settings, {"training.resume": "auto", "data.eval": ROWS[1:4]})
+        in_driver.train(settings, {"training.resume": "auto", "data.eval": [ROWS[1:4], ROWS[3:6]]})
     in_driver.train(settings, {"training.resume": "auto"})
     assert read_losses(run) == pytest.approx(losses)
     assert len(calls.read_text()) == 30
