@@ -169,7 +169,7 @@ def run(func: Any, args: Any, kwargs: Any) -> Any:
 
     args, kwargs = tree_map(unwrap, (args, dict(kwargs)))
     kwargs.pop("pin_memory", None)
-    if device is not None:
+    if device is not None and to_gpu:  # the planner needs the meta device
         kwargs["device"] = torch.device("cpu")
     # Three functions that GPUs have for more data types than CPUs.
     if func is aten._softmax.default and args[2]:
