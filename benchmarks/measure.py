@@ -38,7 +38,7 @@ RUNS = {
     "long_context": "--times 2 --types none,ntk",
     "sequence_parallel": "",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
-    "3m-lisa-bf16-single,3m-lisa-bf16-fsdp,3m-lisa-bf16-zero3",
+    "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
     "gpus_needed": "",
     "single_worker": "--rounds 1",

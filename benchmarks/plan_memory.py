@@ -7,7 +7,7 @@ Each case takes real steps in processes of its own, one a rank, and is measured 
   allocated  the most bytes that torch's CPU allocator had given out at any time, by its own account (a run of its own)
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
              freed memory is kept, as in a worker, so this is the peak, with what the C allocator loses to fragments
-The cases in bf16 use a model of 16 blocks and an eighth of the tokens, and LISA selects other blocks in each step.
+The cases in bf16 use a model of 16 blocks and a sixteenth of the tokens, and LISA selects other blocks for step 2.
 `held` and `allocated` omit the exact values of parked blocks, which a run on GPUs keeps in host memory.
 The last line of stdout is one JSON object.
 """
@@ -37,10 +37,10 @@ SIZES: dict[str, dict[str, int]] = {
         "num_key_value_heads": 4,
         "max_position_embeddings": 2048,
     },
-    "3m": {
-        "vocab_size": 1024,
-        "hidden_size": 128,
-        "intermediate_size": 344,
+    "13m": {
+        "vocab_size": 2048,
+        "hidden_size": 256,
+        "intermediate_size": 688,
         "num_hidden_layers": 16,
         "num_attention_heads": 2,
         "num_key_value_heads": 2,
@@ -66,15 +66,20 @@ STRATEGIES = {
     "zero3": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.stage=3"],
     "zero3-offloaded": ["training.strategy=deepspeed", "cluster.num_workers=2", "deepspeed.offload_optimizer=true"],
 }
-SCALED_ZERO = {"max_live_parameters": 400_000, "reduce_bucket_size": 128**2, "sub_group_size": 40_000}
-"""ZeRO-3's limits for the model "3m", in the proportion that the defaults have to a 7B model."""
+SCALED_ZERO = {
+    "max_live_parameters": 2e6,
+    "max_reuse_distance": 2e6,
+    "reduce_bucket_size": 256**2,
+    "sub_group_size": 2e5,
+}
+"""ZeRO-3's limits for the model "13m", in the proportion that the defaults have to a 7B model."""
 METHODS = {
     "full": ["training.method=full"],
     "lora": ["training.method=lora", "lora.rank=16"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=2", "lisa.interval_steps=100"],
     "lisa-bf16": [
         "training.method=lisa",
-        "lisa.interval_steps=1",
+        "lisa.interval_steps=2",
         "training.precision=bf16",
         "training.gradient_checkpointing=true",
     ],
@@ -92,7 +97,7 @@ FP32_CASES = [
 ]
 CASES = {
     "5m": FP32_CASES,
-    "3m": [("lisa-bf16", strategy) for strategy in ("single", "fsdp", "zero3", "zero3-offloaded")],
+    "13m": [("lisa-bf16", strategy) for strategy in ("single", "fsdp", "zero3", "zero3-offloaded")],
     "45m": FP32_CASES,
 }
 """Size of the model -> methods and strategies."""
@@ -198,13 +203,12 @@ def _work(options: argparse.Namespace) -> None:
     rng = np.random.default_rng(options.rank)
     vocabulary = model.config.vocab_size
     for step in range(options.steps):
+        if lisa:  # one step early, so that the blocks of the third step have optimizer state
+            strategy.train_only(lisa.select_parameters((step + 1) // config.lisa_or_default.interval_steps))
         if options.allocations and late and step == 1:
             gc.collect()
             base = _held() - held_before
             profiler.start()
-        interval, position = divmod(step, config.lisa_or_default.interval_steps)
-        if lisa and position == 0:
-            strategy.train_only(lisa.select_parameters(interval))
         batches = []
         for _ in range(config.count_gradient_accumulation_steps()):
             ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
@@ -271,7 +275,8 @@ def _planned(tree: dict[str, Any], data: Path, *, tokens: int) -> dict[str, int]
 
     overrides = {"data.train": str(data), "data.loss_on": "all", "data.max_seq_len": tokens, "data.cache": False}
     row = raylm.plan(tree, overrides, tokens_per_second=1.0, memory_gib=1024).chosen
-    return {"held": row.weights + row.gradients + row.optimizer, "peak": row.peak}
+    offloaded = row.host if "offload" in row.name else 0  # on a CPU, it is the same memory
+    return {"held": row.weights + row.gradients + row.optimizer, "peak": row.peak + offloaded}
 
 
 def main() -> None:
@@ -308,10 +313,11 @@ def main() -> None:
                     "run": {"dir": f"{scratch}/{name}"},
                     "training": {"precision": "fp32", "global_batch_size": 1 if strategy == "single" else 2},
                 }
-                base["training.gradient_checkpointing"] = False
+                base["training"]["gradient_checkpointing"] = False
+                base["checkpoint"] = {"asynchronous": False}  # none is written
                 tokens = options.tokens
-                if size == "3m":
-                    tokens //= 8  # most CPUs emulate bf16
+                if size == "13m":
+                    tokens //= 16  # most CPUs emulate bf16
                     if strategy.startswith("zero"):
                         base["deepspeed.config"] = {"zero_optimization": SCALED_ZERO}
                 config = load_config(TrainConfig, base, METHODS[method] + STRATEGIES[strategy])

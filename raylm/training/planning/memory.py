@@ -361,9 +361,10 @@ def _estimate_buffers(
     if stage < 3:
         num_buckets = 2 if zero_settings.get("overlap_comm") else 1
         return _Buffers(buckets=min(bucket, trained) * num_buckets)
-    # ZeRO-3 releases gathered weights only beyond a number of parameters.
-    limits = (zero_settings.get(f"stage3_max_{name}", 10**9) for name in ("live_parameters", "reuse_distance"))
-    live = min(_count_bytes(outside) + sum(sizes), int(min(limits)) * FP32)
+    # ZeRO-3 keeps a gathered weight if it needs it again within this many parameters. `max_live_parameters` only limits
+    # prefetching.
+    reuse_distance = int(zero_settings.get("stage3_max_reuse_distance", 10**9))
+    live = min(_count_bytes(outside) + sum(sizes), reuse_distance * FP32)
     update = _estimate_zero_update_bytes(config, module, int(zero_settings["sub_group_size"]))
     return _Buffers(gathered=max(in_use, live), buckets=bucket, update=update)
 

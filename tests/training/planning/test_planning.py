@@ -207,10 +207,12 @@ def test_lisa_with_deepspeed_says_what_fsdp_would_save(
     assert (f"({percent:.0f} %): set training.strategy=fsdp" in caplog.text) == is_expected
 
 
-def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any) -> None:
+def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any, tmp_path: Path) -> None:
     """With eight tokens and few gathered weights, the update is the peak."""
-    small = "max_live_parameters: 0, reduce_bucket_size: 1000"
-    settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", "data.truncation=keep_end"]
+    short = tmp_path / "short.jsonl"
+    short.write_text('{"text": "yes"}\n')
+    small = "max_reuse_distance: 0, reduce_bucket_size: 1000"
+    settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", f"data.train={short}"]
     plan = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
     single = next(row for row in plan.memory if row.name == "single")
     zero = plan.chosen
