@@ -1,5 +1,5 @@
-# LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. It is planned with 19 GiB for one block and 21.5 GiB
-# for two, and needs about 40 GiB of host memory (docs/lisa.md). To check this on any machine:
+# LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. The planner gives 18.8 GiB for one block and at most
+# 21.4 for two, and 35 GiB of host memory (docs/lisa.md). To check this on any machine:
 #   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5
 model:
   path: meta-llama/Llama-2-7b-hf
@@ -14,7 +14,6 @@ cluster:
 training:
   method: lisa
   precision: bf16
-  gradient_checkpointing: true
   num_epochs: 1
   global_batch_size: 1
 lisa:

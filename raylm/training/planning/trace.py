@@ -89,6 +89,7 @@ def trace_micro_batch(
             parameter.grad = torch.empty_like(parameter)
             live.count(parameter.grad)
     hooks = [p.register_post_accumulate_grad_hook(_drop_gradient) for p in trainable if id(p) in scattered_ids]
+    earlier_gradients = live.now
     model = unwrap_model(module.model)
     module.train()
     batch = _build_meta_batch(tokens, sequences, loss_tokens)
@@ -117,7 +118,7 @@ def trace_micro_batch(
             parameter.grad = None
         for parameter, data in masters.items():
             parameter.data = data
-    return TracedMemory(activations, loss_peak - activations, live.peak, live.offloaded)
+    return TracedMemory(activations - earlier_gradients, loss_peak - activations, live.peak, live.offloaded)
 
 
 class _LiveMemoryMode(TorchDispatchMode):

@@ -14,9 +14,11 @@ GIB = 2**30
 SMALL = {"hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32, "num_attention_heads": 32}
 LARGE = {"hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80, "num_attention_heads": 64}
 TWO_BLOCKS = "lisa.num_active_layers=2"
+CHECKPOINTING = "training.gradient_checkpointing=true"
+ACCUMULATION = "training.global_batch_size=8"
 
 
-def _plan(folder: Path, sizes: dict[str, int], *settings: str, memory_gib: float | None = 22.5) -> Plan:
+def _plan(folder: Path, sizes: dict[str, int], *settings: str, memory_gib: float = 22.5) -> Plan:
     LlamaConfig.from_dict(
         {**sizes, "vocab_size": 32000, "max_position_embeddings": 4096, "dtype": "float16"}
     ).save_pretrained(folder / "model")
@@ -28,7 +30,7 @@ def _plan(folder: Path, sizes: dict[str, int], *settings: str, memory_gib: float
 
 def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
     """DeepSpeed does not park them."""
-    plan = _plan(tmp_path, {**SMALL, "num_hidden_layers": 3}, "checkpoint.asynchronous=false")
+    plan = _plan(tmp_path, {**SMALL, "num_hidden_layers": 3}, CHECKPOINTING, "checkpoint.asynchronous=false")
     rows = {row.name: row for row in plan.memory}
     block = 4 * 4096 * 4096 + 3 * 4096 * 11008
     assert (plan.device, plan.fits) == ("cuda", True)
@@ -38,20 +40,25 @@ def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("settings", "lowest", "highest"),
-    [((), 18.1, 19.0), ((TWO_BLOCKS,), 20.7, 21.5), ((TWO_BLOCKS, "training.global_batch_size=8"), 22.0, 22.5)],
+    ("settings", "peak_gib"),
+    [((), 18.8), ((TWO_BLOCKS,), 21.4), ((TWO_BLOCKS, ACCUMULATION), 22.5)],
     ids=["one block", "two blocks", "gradient accumulation"],
 )
-def test_llama_2_7b_fits_into_24_gb(tmp_path: Path, settings: tuple[str, ...], lowest: float, highest: float) -> None:
-    plan = _plan(tmp_path, SMALL, "data.loss_on=all", *settings)
+def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str, ...], peak_gib: float) -> None:
+    plan = _plan(tmp_path, SMALL, CHECKPOINTING, "data.loss_on=all", *settings)
     assert plan.parameters == 6_738_415_616
-    assert plan.fits
-    assert lowest < plan.chosen.peak / GIB <= highest
+    assert round(plan.chosen.peak / GIB, 1) == peak_gib
+    assert plan.chosen.activations < GIB, "the accumulated gradients are no activations"
+
+
+@pytest.mark.slow
+def test_the_example_fits_into_24_gb_with_two_blocks_and_gradient_accumulation(tmp_path: Path) -> None:
+    assert _plan(tmp_path, SMALL, TWO_BLOCKS, ACCUMULATION).fits
 
 
 @pytest.mark.slow
 def test_llama_2_70b_on_four_gpus(tmp_path: Path) -> None:
     settings = [TWO_BLOCKS, "training.strategy=fsdp", "cluster.num_workers=4", "training.global_batch_size=4"]
-    plan = _plan(tmp_path, {**LARGE, "num_key_value_heads": 8}, *settings, memory_gib=46.5)
+    plan = _plan(tmp_path, {**LARGE, "num_key_value_heads": 8}, CHECKPOINTING, *settings, memory_gib=46.5)
     assert plan.fits
     assert plan.chosen.peak / GIB == pytest.approx(45.7, rel=0.03)

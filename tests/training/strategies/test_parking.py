@@ -27,6 +27,7 @@ from raylm.training.strategies.registry import build_strategy
 from raylm.utils.device import autocast
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
+from tests.training.strategies.test_experts import _save_model as save_model_with_experts
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, whole_state
 
 SLOW = pytest.mark.slow
@@ -107,7 +108,7 @@ def test_these_runs_select_a_block_again_and_never_select_another(models: dict[s
 @pytest.mark.parametrize(
     ("files", "settings"),
     [
-        ("fp16", DDP),
+        pytest.param("fp16", DDP, marks=SLOW),
         ("bf16", (*FSDP, "training.gradient_checkpointing=true")),
         pytest.param("fp32", (), marks=SLOW),
         pytest.param("bf16", ("training.gradient_checkpointing=true", "optimizer.name=adamw_8bit"), marks=SLOW),
@@ -129,6 +130,16 @@ def test_a_run_equals_one_without_parking(
     expected = _train(pool, models[files], tmp_path / "plain", settings, parks=False)
     parked = _train(pool, models[files], tmp_path / "parked", settings, parks=True)
     assert parked.losses == expected.losses
+    assert parked.count_differences(expected) == 0
+
+
+@SLOW
+@pytest.mark.parametrize("settings", [(), (*FSDP, "training.freeze=[mlp.gate]")], ids=["single", "fsdp"])
+def test_experts_are_parked_with_the_same_results(pool: Ranks, tmp_path: Path, settings: Sequence[str]) -> None:
+    save_model_with_experts(tmp_path / "model")
+    settings = (*settings, "lisa.interval_steps=1")
+    expected = _train(pool, tmp_path / "model", tmp_path / "plain", settings, parks=False)
+    parked = _train(pool, tmp_path / "model", tmp_path / "parked", settings, parks=True)
     assert parked.count_differences(expected) == 0
 
 
