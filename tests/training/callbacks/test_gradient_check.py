@@ -4,6 +4,7 @@ import pkgutil
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
