@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 import raylm
 from raylm.config.shared import ModelConfig
-from raylm.models.export.save import export_model
+from raylm.models.export.save import export_model, resolve_export_dtype
 from raylm.models.load import load_as_stored, load_for_sharding, load_model, read_stored_dtype
 from raylm.weights.merge import run_merge
 from tests.gentle import LORA, build_bf16_model, train_and_export
@@ -96,8 +97,18 @@ def assert_like_base(export: Path, base: Path, trained: str) -> None:
     assert config["dtype"] == config.get("text_config", config)["dtype"] == "bfloat16"
 
 
-def test_exports_and_merges_of_an_adapter_keep_the_types(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    base = build_qwen(tmp_path / "base")
+def test_an_export_from_fp32_names_its_type_in_the_text_config(tmp_path: Path) -> None:
+    config = ModelConfig(path=str(build_qwen(tmp_path / "base")))
+    dtype = resolve_export_dtype("auto", config)
+    export_model(load_model(config, CPU), build_tokenizer(), tmp_path / "out", dtype=dtype, end_tokens=[])
+    assert_like_base(tmp_path / "out", tmp_path / "base", "^$")
+
+
+@pytest.mark.parametrize("build", [build_glm, pytest.param(build_qwen, marks=pytest.mark.slow)])
+def test_exports_and_merges_of_an_adapter_keep_the_types(
+    build: Callable[[Path], Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    base = build(tmp_path / "base")
     run = train_and_export(base, tmp_path / "run", *LORA, "training.max_steps=2", "optimizer.learning_rate=2e-2")
     run_merge(run / "adapter", tmp_path / "merged", None)
     for folder in (run / "export", tmp_path / "merged"):
