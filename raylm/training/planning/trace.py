@@ -22,6 +22,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+from raylm.utils.dtypes import DTYPES
 
 T = TypeVar("T")
 
@@ -75,7 +76,7 @@ def trace_micro_batch(
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
         no copies of them.
     """
-    dtype = torch.float32 if precision == "fp32" else torch.bfloat16  # fp16 has the same size
+    dtype = DTYPES[precision]
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
     for parameter in masters:
         parameter.data = parameter.data.to(dtype)
@@ -186,7 +187,7 @@ class _MetaOperatorMode(TorchFunctionMode):
             return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
         if func is torch._grouped_mm:
             # It does not support fp32 on meta tensors. The product with one expert has the same shape.
-            return torch.matmul(args[0], args[1][0])
+            return torch.matmul(self._autocast(args[0]), self._autocast(args[1])[0])
         if func in _PRODUCTS and self._dtype != torch.float32:
             args = tuple(self._autocast(value) for value in args)
         if func is torch.nn.functional.scaled_dot_product_attention:

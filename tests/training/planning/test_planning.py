@@ -23,6 +23,7 @@ from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
+from raylm.training.checks import check_run
 from raylm.training.planning.estimate import PROCESS_BYTES, Plan
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
@@ -31,8 +32,9 @@ from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver
 from tests.conftest import PAIRS
+from tests.gentle import build_bf16_model
 from tests.tiny import build_tiny_model, build_tokenizer
-from tests.training.support import load_module
+from tests.training.support import load_module, make_config
 
 CPU = torch.device("cpu")
 SIZES = {"hidden_size": 128, "intermediate_size": 320, "max_position_embeddings": 512, "num_hidden_layers": 3}
@@ -128,6 +130,21 @@ def test_models_with_experts_are_planned(make_plan: Any, tmp_path: Path) -> None
     assert plan.flops_per_token < 6 * plan.parameters / 3
 
 
+def test_a_folder_without_weights_is_planned_but_not_trained(
+    make_plan: Any, write_dataset: Any, tmp_path: Path
+) -> None:
+    folder = build_bf16_model(tmp_path / "model")
+    settings = ["training.method=lora", "training.precision=bf16", f"model.path={folder}"]
+    settings += ["objective.name=distill", f"objective.teacher={folder}"]
+    expected = make_plan(*settings).chosen
+    (folder / "model.safetensors").unlink()
+    assert make_plan(*settings).chosen == expected
+    other = build_bf16_model(tmp_path / "other")
+    for setting in (f"model.path={other}", f"objective.teacher={other}"):
+        with pytest.raises(ModelError, match="model: has no weights"):
+            check_run(make_config(folder, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings, setting))
+
+
 def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:
     one = make_plan().chosen
     other = make_plan("training.precision=bf16").chosen
@@ -175,6 +192,19 @@ def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
     block = (full.trainable_parameters - 320 * 128) / SIZES["num_hidden_layers"]
     assert lisa.trainable_parameters == full.trainable_parameters
     assert full.chosen.optimizer - lisa.chosen.optimizer == pytest.approx(2 * block * 8, rel=0.02)
+
+
+def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any) -> None:
+    """With eight tokens and few gathered weights, the update is the peak."""
+    small = "max_live_parameters: 0, reduce_bucket_size: 1000"
+    settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", "data.truncation=keep_end"]
+    plan = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
+    single = next(row for row in plan.memory if row.name == "single")
+    zero = plan.chosen
+    assert zero.gradients == zero.weights + (zero.weights - single.gradients)
+    assert zero.peak == zero.weights + zero.gradients + zero.optimizer + 4 * 1000 + zero.weights
+    in_parts = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}, sub_group_size: 0}}}}").chosen
+    assert in_parts.peak < zero.peak
 
 
 @pytest.mark.slow
