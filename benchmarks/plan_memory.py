@@ -7,8 +7,9 @@ Each case takes real steps in processes of its own, one a rank, and is measured 
   allocated  the most bytes that torch's CPU allocator had given out at any time, by its own account (a run of its own)
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
              freed memory is kept, as in a worker, so this is the peak, with what the C allocator loses to fragments
-The cases in bf16 use a model of 16 blocks and a sixteenth of the tokens, and LISA selects other blocks for step 2.
-`held` and `allocated` omit the exact values of parked blocks, which a run on GPUs keeps in host memory.
+The cases in bf16 use a model of 16 blocks and an eighth of the tokens, and LISA selects other blocks for step 2. `held`
+omits the exact values of parked blocks, which a run on GPUs keeps in host memory. These cases have no `allocated`,
+because the allocator's account includes the memory-mapped files of their model.
 The last line of stdout is one JSON object.
 """
 
@@ -132,6 +133,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.data.batching.batch import collate
+    from raylm.models.load import load_model
     from raylm.objectives.build import make_module
     from raylm.objectives.load import load_weights
     from raylm.objectives.roles import make_policy_use
@@ -172,7 +174,10 @@ def _work(options: argparse.Namespace) -> None:
     if options.allocations and not late:
         profiler.start()
     precision = config.training.precision
-    model = load_weights(make_policy_use(config), device, precision)
+    if precision == "fp32":  # converts all weights at once, which releases the memory-mapped files
+        model = load_model(config.model, device)
+    else:
+        model = load_weights(make_policy_use(config), device, precision)
     loaded = _rss_anon() - before
     module = make_module(model, config, device, precision)
     module.train()
@@ -188,15 +193,14 @@ def _work(options: argparse.Namespace) -> None:
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
     held = 0
-    parked: list[int] = []  # by step
     update = strategy.optimizer_step
 
     def measured_update() -> None:
         nonlocal held
         gc.collect()
         host_values = strategy.parking.host_values.values() if strategy.parking else ()
-        parked.append(sum(values.nbytes for values in host_values if values is not None))
-        held = _held() - held_before - parked[-1]
+        parked = sum(values.nbytes for values in host_values if values is not None)
+        held = _held() - held_before - parked
         update()
 
     strategy.optimizer_step = measured_update  # type: ignore[method-assign]
@@ -222,7 +226,7 @@ def _work(options: argparse.Namespace) -> None:
             if event.name() == "[memory]":
                 live += event.nbytes()
                 highest = max(highest, live)
-        figures = {"held": held, "allocated": highest - max(parked)}
+        figures = {"held": held, "allocated": highest}
     Path(options.result).write_text(json.dumps(figures))
 
 
@@ -275,8 +279,7 @@ def _planned(tree: dict[str, Any], data: Path, *, tokens: int) -> dict[str, int]
 
     overrides = {"data.train": str(data), "data.loss_on": "all", "data.max_seq_len": tokens, "data.cache": False}
     row = raylm.plan(tree, overrides, tokens_per_second=1.0, memory_gib=1024).chosen
-    offloaded = row.host if "offload" in row.name else 0  # on a CPU, it is the same memory
-    return {"held": row.weights + row.gradients + row.optimizer, "peak": row.peak + offloaded}
+    return {"held": row.weights + row.gradients + row.optimizer, "peak": row.peak}
 
 
 def main() -> None:
@@ -300,7 +303,6 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data.jsonl"
         data.write_text('{"text": "one two three four five six seven eight nine ten"}\n' * 200)
-        print(f"{'MiB on rank 0':32}{'held':>8}{'planned':>9}{'allocated':>11}{'planned':>9}{'resident':>10}")
         for size in SIZES:
             model = _model(size, Path(scratch))
             for method, strategy in CASES[size]:
@@ -314,30 +316,26 @@ def main() -> None:
                     "training": {"precision": "fp32", "global_batch_size": 1 if strategy == "single" else 2},
                 }
                 base["training"]["gradient_checkpointing"] = False
-                base["checkpoint"] = {"asynchronous": False}  # none is written
                 tokens = options.tokens
                 if size == "13m":
-                    tokens //= 16  # most CPUs emulate bf16
+                    tokens //= 8  # most CPUs emulate bf16
                     if strategy.startswith("zero"):
                         base["deepspeed.config"] = {"zero_optimization": SCALED_ZERO}
                 config = load_config(TrainConfig, base, METHODS[method] + STRATEGIES[strategy])
                 tree = config.model_dump(mode="json", exclude_unset=True)
                 planned = _planned(tree, data, tokens=tokens)
-                allocations = measure(tree, steps=options.steps, tokens=tokens, allocations=True)
-                resident = measure(tree, steps=options.steps, tokens=tokens)["peak"]
-                held = allocations["held"]
-                allocated = allocations["allocated"]
-                report[name] = {
+                measured = measure(tree, steps=options.steps, tokens=tokens)
+                held = measured["held"]
+                row = {
                     "held, MiB": round(held / 2**20),
                     "planned / held": round(planned["held"] / (held - _bucket_bytes(config, size)), 3),
-                    "allocated, MiB": round(allocated / 2**20),
-                    "planned / allocated": round(planned["peak"] / allocated, 3),
-                    "resident, MiB": round(resident / 2**20),
                 }
-                shown = (held, planned["held"], allocated, planned["peak"], resident)
-                widths = (8, 9, 11, 9, 10)
-                cells = (f"{value / 2**20:>{width}.0f}" for value, width in zip(shown, widths, strict=True))
-                print(f"{name:32}{''.join(cells)}", flush=True)
+                if config.training.precision == "fp32":
+                    allocated = measure(tree, steps=options.steps, tokens=tokens, allocations=True)["allocated"]
+                    row["allocated, MiB"] = round(allocated / 2**20)
+                    row["planned / allocated"] = round(planned["peak"] / allocated, 3)
+                report[name] = row | {"resident, MiB": round(measured["peak"] / 2**20)}
+                print(name, report[name], flush=True)
     print(json.dumps(report))
 
 
