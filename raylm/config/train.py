@@ -323,9 +323,12 @@ class TrainConfig(BaseConfig):
     def parks_blocks(self, precision: str) -> bool:
         """Returns whether LISA keeps frozen blocks in the data type of a step (training/strategies/parking.py).
 
-        DeepSpeed's flat buffers cannot change their data type.
+        DeepSpeed's flat buffers cannot change their data type. With `fsdp.cpu_offload`, the blocks are in host memory
+        anyway.
         """
-        return self.training.method == "lisa" and self.strategy != "deepspeed" and precision != "fp32"
+        is_offloaded = self.strategy == "fsdp" and self.fsdp_or_default.cpu_offload
+        can_park = self.strategy != "deepspeed" and not is_offloaded
+        return self.training.method == "lisa" and can_park and precision != "fp32"
 
     @property
     def strategy(self) -> str:

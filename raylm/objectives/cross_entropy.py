@@ -255,7 +255,7 @@ class OutputGradients:
             return
         if self._grad_weight is None:
             self._grad_weight = states.new_zeros(self._weight_shape, dtype=torch.float32)
-        num_rows = PRODUCT_ELEMENTS // states.shape[1]
+        num_rows = PRODUCT_ELEMENTS // states.shape[1] // 8 * 8  # fast kernels need operands at multiples of 16 bytes
         for rows, columns in zip(self._grad_weight.split(num_rows), grad_logits.split(num_rows, dim=1), strict=True):
             rows.add_(columns.t() @ states)
 
