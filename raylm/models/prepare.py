@@ -18,6 +18,7 @@ from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.optim.build import matches_name_parts
+from raylm.utils.device import raise_recompile_limit
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -107,5 +108,6 @@ def compile_blocks(model: "PreTrainedModel | PeftModel") -> None:
     """
     # Otherwise, DDP would split the graph of a block at its gradient buckets.
     torch._dynamo.config.optimize_ddp = False
+    raise_recompile_limit()  # checks, training and evaluation each have their own variants
     for block in get_decoder_blocks(model):
         block.forward = torch.compile(block.forward, dynamic=True)

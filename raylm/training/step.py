@@ -115,10 +115,8 @@ def accumulate_gradients(
     factor = scaler.scale if scaler else 1.0
     if strategy.averages_gradients:
         factor *= strategy.world_size
-    # Ranks with all weights convert them once for all micro-batches: copies last until the outermost context ends.
-    # With parking, few blocks are converted, so their copies would need memory and save almost no time.
-    keeps_copies = strategy.has_full_weights and not strategy.parking and len(micro_batches) > 1
-    with torch.autocast(strategy.device.type, enabled=False):
+    keeps_copies = strategy.keeps_copies(len(micro_batches))
+    with torch.autocast(strategy.device.type, enabled=False):  # copies last until the outermost context ends
         for index, batch in enumerate(micro_batches):
             heartbeat(f"computes micro-batch {index + 1} of {len(micro_batches)}")
             batch = batch.to(strategy.device)

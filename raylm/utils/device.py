@@ -119,6 +119,11 @@ def _synchronize(device: torch.device) -> None:
         torch.cuda.synchronize(device)
 
 
+def raise_recompile_limit() -> None:
+    """Lets PyTorch compile 64 variants of a function. By default, it runs those after the eighth uncompiled."""
+    torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
+
+
 def autocast(precision: str, device: torch.device, *, keeps_copies: bool = False) -> AbstractContextManager[None]:
     """Returns the autocast context of a precision. It does nothing for fp32.
 

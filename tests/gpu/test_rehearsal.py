@@ -110,6 +110,7 @@ def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, faul
     return messages, [line["train/grad_norm"] for line in lines if "train/loss" in line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks, model: Path, tmp_path: Path) -> None:
     [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "auto", fault, [])
@@ -119,6 +120,7 @@ def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks,
     assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
 
 
+@pytest.mark.slow
 def test_the_check_changes_no_step_with_loss_scaling(process: Ranks, model: Path, tmp_path: Path) -> None:
     settings = ["training.precision=fp16", "training.max_steps=2"]
     [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "checked", "", settings)
@@ -127,12 +129,14 @@ def test_the_check_changes_no_step_with_loss_scaling(process: Ranks, model: Path
     assert process.run(1, train_with_fault, model, tmp_path / "unchecked", "", unchecked) == [([], norms)]
 
 
+@pytest.mark.slow
 def test_prompts_are_not_shared_if_only_that_has_wrong_gradients(process: Ranks, model: Path, tmp_path: Path) -> None:
     settings = ["objective.name=dpo", "model.attention=varlen"]
     [([message], _)] = process.run(1, train_with_fault, model, tmp_path, "shared", settings)
     assert message.startswith("with shared prompts, the gradient of model.")
 
 
+@pytest.mark.slow
 def test_a_named_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
     settings = ["model.attention=varlen", "training.method=lora"]
     with pytest.raises(ModelError, match=r"model.attention=varlen: the gradient of .* Set model.attention=segments"):

@@ -72,6 +72,12 @@ def test_only_the_next_token_loss_is_trained_with_dropout(tmp_path: Path, name: 
     assert torch.equal(trained, evaluated) != has_dropout
 
 
+def test_blocks_stay_compiled_for_many_variants(deep_model: Path) -> None:
+    with torch._dynamo.config.patch(recompile_limit=8, optimize_ddp=True):
+        compile_blocks(load_model(ModelConfig(path=str(deep_model)), CPU))
+        assert torch._dynamo.config.recompile_limit >= 64
+
+
 @pytest.mark.slow
 def test_compiled_blocks_compute_the_same_and_serve_all_lengths(deep_model: Path) -> None:
     from torch._dynamo.utils import counters

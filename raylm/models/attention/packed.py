@@ -24,7 +24,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.prefixes import accept_prefixes, locate_keys
 from raylm.models.attention.ulysses import attend_by_heads
 from raylm.models.kernels import find_package_problem
-from raylm.utils.device import copy_to_device
+from raylm.utils.device import copy_to_device, raise_recompile_limit
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
@@ -114,7 +114,7 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
         raise ModelError(f"model.attention={name}", f"needs {missing}.", "Set model.attention=auto.")
     logger.debug("attention: %s", name)
     if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
-        torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
+        raise_recompile_limit()
     if name == "segments":
         return register_segments()
     if name == "varlen":

@@ -7,6 +7,7 @@ way (objectives/gradients.py).
 The difference that rounding alone causes depends on the model. It is measured, by computing the plain way again with
 other rounding errors. Rounding can also change the expert of a token, which is rare and has a large effect. So a
 difference counts only if the same parameter has it in several rows. A run without differences computes only one row.
+If rounding explains even a gross difference in all rows, it could hide a fault, and the check has no result.
 """
 
 import logging
@@ -56,6 +57,8 @@ class GradientDifference:
 
     size: float
     parameter: str
+    may_be_rounding: bool = False
+    """True for a gross difference that cannot be told from rounding. Only then does `size` include rounding."""
 
 
 class GradientCheck(Callback):
@@ -73,6 +76,10 @@ class GradientCheck(Callback):
         """
         if run.is_over:
             return
+        model = unwrap_model(run.strategy.module.model)
+        if run.config.objective.spec.scores and not any(p.requires_grad for p in model.base_model.parameters()):
+            logger.info("the gradients were not checked: only the score head is trained, which needs no fast kernel")
+            return
         run.show("checking the gradients")
         started = time.perf_counter()
         if self._lisa:
@@ -80,12 +87,15 @@ class GradientCheck(Callback):
         probe = _GradientProbe(run)
         path = _get_path(run)
         difference = probe.compare(path)
+        advice = "If the loss looks wrong, compare some steps with model.attention=eager"
         if difference is None:
             _warn(run, f"the gradients were not checked: those of the test row are not finite in {run.precision}")
+        elif difference.may_be_rounding:
+            reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
+            _warn(run, f"the gradients could not be checked: {reason}. {advice}")
         elif difference.size > GROSS_DIFFERENCE:
             _replace_path(run, probe, path, difference)
         elif difference.size > GRADIENT_TOLERANCE[run.precision]:
-            advice = "If the loss looks wrong, compare some steps with model.attention=eager"
             _warn(run, f"{_describe(difference)}. This can be rounding, so training continues. {advice}")
         else:
             seconds = time.perf_counter() - started
@@ -99,6 +109,10 @@ class _GradientProbe:
         self._run = run
         trainable = run.strategy.module.named_trainable_parameters()
         self._names = [name for name, parameter in trainable if parameter.requires_grad]
+        # Compiled blocks depend on this option of autocast. With another value, the steps would compile their own.
+        num_micro_batches = run.config.count_gradient_accumulation_steps(run.strategy.world_size)
+        num_micro_batches *= run.config.training.sequence_parallel_size  # a rank computes a part of each of its group
+        self._keeps_copies = run.strategy.keeps_copies(num_micro_batches)
         self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
 
     def compare(self, path: ComputePath) -> GradientDifference | None:
@@ -106,18 +120,25 @@ class _GradientProbe:
         tolerance = GRADIENT_TOLERANCE[self._run.precision]
         may_overflow = self._run.precision == "fp16"  # a step would lower the loss scale
         sizes = torch.full((len(self._names),), math.inf, dtype=torch.float64)
+        sizes_with_rounding = sizes
         for row in range(NUM_PROBE_ROWS):
             actual = self._sketch(path, row)
             expected = self._get_plain_sketches(row, perturbs=False)
             perturbed = expected
-            if compare_sketches(self._names, actual, expected, expected).max() > tolerance:
+            row_sizes = compare_sketches(self._names, actual, expected, expected)
+            if row_sizes.max() > tolerance:
                 perturbed = self._get_plain_sketches(row, perturbs=True)
             if not (expected + perturbed).isfinite().all() or (may_overflow and not actual.isfinite().all()):
                 return None
+            if not actual.isfinite().all():  # never rounding, so one row is enough
+                return self._find_largest(row_sizes)
             sizes = sizes.minimum(compare_sketches(self._names, actual, expected, perturbed))
-            if sizes.max() <= tolerance:
+            sizes_with_rounding = sizes_with_rounding.minimum(row_sizes)
+            if sizes.max() <= tolerance and sizes_with_rounding.max() <= GROSS_DIFFERENCE:
                 break
-        return GradientDifference(float(sizes.max()), self._names[int(sizes.argmax())])
+        if sizes.max() <= GROSS_DIFFERENCE < sizes_with_rounding.max():
+            return replace(self._find_largest(sizes_with_rounding), may_be_rounding=True)
+        return self._find_largest(sizes)
 
     def passes(self, path: ComputePath) -> bool:
         """Returns whether a path is far from a gross difference, so that chance cannot make a faulty one pass."""
@@ -126,6 +147,9 @@ class _GradientProbe:
         except ModelError:  # `segments` does not support the model's arguments
             return False
         return difference is not None and difference.size <= GROSS_DIFFERENCE / 2
+
+    def _find_largest(self, sizes: Tensor) -> GradientDifference:
+        return GradientDifference(float(sizes.max()), self._names[int(sizes.argmax())])
 
     def _get_plain_sketches(self, row: int, *, perturbs: bool) -> Tensor:
         if (row, perturbs) not in self._plain_sketches:
@@ -145,7 +169,7 @@ class _GradientProbe:
         epsilon = torch.finfo(DTYPES[run.precision]).eps
         with follow_path(strategy.module, path, label_smoothing=run.config.loss.label_smoothing, epsilon=epsilon):
             for batch in batches:
-                forward_context = autocast(run.precision, strategy.device)
+                forward_context = autocast(run.precision, strategy.device, keeps_copies=self._keeps_copies)
                 strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)
         return strategy.sum_over_ranks(sketches.values).cpu()
 
@@ -171,12 +195,15 @@ def _replace_path(run: Run, probe: _GradientProbe, path: ComputePath, difference
     problem = _describe(difference)
     attention = path.attention.removeprefix("raylm_")
     unshared = replace(path, shares_prompts=False)
-    if path.shares_prompts and probe.passes(unshared):
+    # Ranks with different GPUs or packages can have different paths, but each comparison needs all ranks.
+    if _holds_on_any_rank(run, path.shares_prompts) and probe.passes(unshared):
         _warn(run, f"with shared prompts, {problem}: the run computes the prompt of each completion instead")
         module.shares_prompts = False
         return
     for fallback in list_attention_fallbacks(model):
-        if fallback == path.attention or not probe.passes(replace(unshared, attention=fallback)):
+        if not _holds_on_any_rank(run, fallback != path.attention) or not probe.passes(
+            replace(unshared, attention=fallback)
+        ):
             continue
         right_name = fallback.removeprefix("raylm_")
         if run.config.model.attention != "auto":
@@ -184,7 +211,13 @@ def _replace_path(run: Run, probe: _GradientProbe, path: ComputePath, difference
             if run.strategy.sequence_group:
                 remedy += " and training.sequence_parallel_size=1"
             raise ModelError(f"model.attention={attention}", f"{problem}.", f"{remedy}. {_SKIP}")
-        _warn(run, f"with {attention} attention, {problem}: the run uses {right_name} attention instead")
+        message = f"with {attention} attention, {problem}: the run uses {right_name} attention instead"
+        if fallback == "eager":
+            message += (
+                ". It needs more memory for long rows, which training.gradient_checkpointing=auto has not counted. "
+                "If the run is out of memory, set training.gradient_checkpointing=true or lower data.max_seq_len"
+            )
+        _warn(run, message)
         model.config.get_text_config()._attn_implementation = fallback
         module.shares_prompts = False
         return
@@ -193,6 +226,10 @@ def _replace_path(run: Run, probe: _GradientProbe, path: ComputePath, difference
             raise ModelError(setting, f"{problem}.", f"{remedy} {_SKIP}")
     remedy = "No single setting explains it. Try training.precision=fp32 with model.attention=eager."
     raise ModelError(run.config.model.path, f"{problem}.", f"{remedy} {_SKIP}")
+
+
+def _holds_on_any_rank(run: Run, condition: bool) -> bool:
+    return bool(run.strategy.sum_numbers([int(condition)]))
 
 
 def _list_suspects(run: Run, path: ComputePath) -> Iterator[tuple[str, ComputePath, str]]:
@@ -214,6 +251,8 @@ def _list_suspects(run: Run, path: ComputePath) -> Iterator[tuple[str, ComputePa
 
 
 def _describe(difference: GradientDifference) -> str:
+    if math.isinf(difference.size):
+        return f"the gradient of {difference.parameter} is not finite, unlike that of eager attention"
     return (
         f"the gradient of {difference.parameter} differs by {difference.size:.0%} from that of eager attention with "
         "plain cross-entropy"

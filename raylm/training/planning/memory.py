@@ -262,7 +262,7 @@ def _estimate_memory(
     traced = trace(is_fsdp or stage > 1, accumulated, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
-    keeps_copies &= not config.parks_blocks(precision)  # as in training/step.py
+    keeps_copies &= not config.parks_blocks(precision)  # as in Strategy.keeps_copies
     if keeps_copies and config.training.checkpointing_interval:  # otherwise, `traced` contains the converted weights
         pass_peak += _count_bytes((p for block in blocks for p in block.parameters() if p.requires_grad), FP32 // 2)
     if stage == 3 or (shards_state and accumulated):

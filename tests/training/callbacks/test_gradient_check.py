@@ -1,18 +1,23 @@
 """The gradient check, turned on for CPUs. tests/gpu has it with the attention of GPUs."""
 
+import math
 import pkgutil
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
+from raylm.models.attention import packed
+from raylm.objectives import gradients
+from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
-from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages, scale_gradient
+from tests.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
 from tests.models import test_families as families
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
@@ -77,7 +82,7 @@ def test_rounding_that_changes_the_expert_of_a_token_raises_no_alarm(tmp_path: P
     assert message.startswith(AGREE)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["training.vision_tower=true", "training.method=lora"])
 def test_a_vision_model_raises_no_alarm(setting: str, tmp_path: Path) -> None:
     model = build_vision_model("gemma3", tmp_path / "model")
@@ -95,7 +100,51 @@ def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -
     """Its weights are 0, so the objective gives the decoder no gradient."""
     with plant_fault("missing", "segments"):
         [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
-    assert message.endswith("the run uses eager attention instead")
+    assert "the run uses eager attention instead. It needs more memory" in message
+
+
+def test_a_score_head_alone_is_not_checked(tiny_model_dir: Path, tmp_path: Path) -> None:
+    [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward", "training.freeze=[model]")
+    assert message.startswith("the gradients were not checked: only the score head")
+
+
+@pytest.mark.parametrize(("fault", "start"), [("scale", "the gradients could not be checked"), ("", AGREE)])
+def test_strong_rounding_does_not_turn_a_fault_into_success(
+    fault: str, start: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    perturb = gradients._perturb
+    monkeypatch.setattr(gradients, "_perturb", lambda epsilon, *call: perturb(5.0, *call))
+    with plant_fault(fault, "segments"):
+        [message] = _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+    assert message.startswith(start)
+
+
+def test_a_gradient_that_is_not_finite_in_one_row_stops_the_run(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = gradients.next_token_loss
+    factors = iter([math.nan])
+    monkeypatch.setattr(gradients, "next_token_loss", lambda *call, **more: right(*call, **more) * next(factors, 1))
+    with pytest.raises(ModelError, match="is not finite"):
+        _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
+
+
+@pytest.mark.parametrize("global_batch_size", [1, 2])
+def test_the_check_has_the_autocast_of_the_steps(
+    global_batch_size: int, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, the steps would not use the compiled blocks that were checked."""
+    forward = LossModule.forward
+    keeps_copies = set()
+
+    def record(*arguments: Any) -> torch.Tensor:
+        keeps_copies.add(torch.is_autocast_cache_enabled())
+        return forward(*arguments)
+
+    monkeypatch.setattr(LossModule, "forward", record)
+    settings = ["training.precision=bf16", "training.max_steps=1", f"training.global_batch_size={global_batch_size}"]
+    run_in_process(make_config(tiny_model_dir, tmp_path, CHECK, *settings), Rows())
+    assert keeps_copies == {global_batch_size > 1}
 
 
 def test_a_single_process_holds_one_gradient_at_a_time(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -145,9 +194,8 @@ def test_compiled_blocks_are_checked_and_then_used(
 
         graphs.clear()
         torch.compiler.reset()
-        config = make_config(
-            tiny_model_dir, tmp_path / name, "training.compile=true", "training.max_steps=1", *settings
-        )
+        common = ["training.compile=true", "training.max_steps=1", "training.precision=bf16"]
+        config = make_config(tiny_model_dir, tmp_path / name, *common, *settings)
         with monkeypatch.context() as patch:
             patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
             run_in_process(config, Rows())
@@ -176,9 +224,11 @@ def train_checked(
 @pytest.mark.parametrize(
     "settings",
     [
-        *SHARDED.values(),
-        ["training.strategy=ddp"],
-        ["training.strategy=deepspeed", "deepspeed.stage=2"],
+        SHARDED["fsdp"],
+        pytest.param(ZERO3, marks=pytest.mark.slow),
+        pytest.param(SHARDED["sequence"], marks=pytest.mark.slow),
+        pytest.param(["training.strategy=ddp"], marks=pytest.mark.slow),
+        pytest.param(["training.strategy=deepspeed", "deepspeed.stage=2"], marks=pytest.mark.slow),
         pytest.param([*SHARDED["fsdp"], *LISA, CHECKPOINTING, "training.precision=bf16"], marks=pytest.mark.slow),
         pytest.param(["training.strategy=ddp", *LISA, "training.precision=bf16"], marks=pytest.mark.slow),
         pytest.param([*SHARDED["fsdp"], "training.method=qlora"], marks=pytest.mark.slow),
@@ -201,7 +251,14 @@ def test_the_check_changes_no_step_of_two_ranks(
         _assert_same_checkpoints(tmp_path / name, tmp_path / "unchecked")
 
 
-@pytest.mark.parametrize(("strategy", "fault"), list(zip(SHARDED, FAULTS, strict=True)))
+@pytest.mark.parametrize(
+    ("strategy", "fault"),
+    [
+        ("fsdp", "scale"),
+        pytest.param("zero3", "leak", marks=pytest.mark.slow),
+        pytest.param("sequence", "missing", marks=pytest.mark.slow),
+    ],
+)
 def test_all_ranks_stop_with_the_same_error(
     strategy: str, fault: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
@@ -209,3 +266,22 @@ def test_all_ranks_stop_with_the_same_error(
     [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
     assert first == second
     assert "Set model.attention=eager" in first
+
+
+def train_with_own_attention(rank: int, world_size: int, config: TrainConfig) -> list[str]:
+    """Rank 0 has a faulty `segments`, which shares prompts, and rank 1 has `eager`. Returns the check's messages."""
+    with (
+        mock.patch.object(packed, "_select_fastest", return_value=["segments", "eager"][rank]),
+        plant_fault("missing", "segments"),
+        record_messages() as messages,
+    ):
+        train_rank(rank, world_size, config, PairRows())
+    return messages
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+def test_ranks_with_different_attention_find_a_fallback(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ["training.strategy=ddp", "cluster.num_workers=2", "objective.name=simpo", "training.max_steps=1", CHECK]
+    [message], _ = pool.run(2, train_with_own_attention, make_config(tiny_model_dir, tmp_path, *settings))
+    assert "the run uses eager attention instead" in message
