@@ -72,7 +72,8 @@ def test_only_the_next_token_loss_is_trained_with_dropout(tmp_path: Path, name: 
     assert torch.equal(trained, evaluated) != has_dropout
 
 
-def test_blocks_stay_compiled_for_many_variants(deep_model: Path) -> None:
+def test_blocks_stay_compiled_for_many_variants(deep_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)  # would import Inductor
     with torch._dynamo.config.patch(recompile_limit=8, optimize_ddp=True):
         compile_blocks(load_model(ModelConfig(path=str(deep_model)), CPU))
         assert torch._dynamo.config.recompile_limit >= 64
