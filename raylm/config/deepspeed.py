@@ -8,6 +8,7 @@ what a step computes.
 
 import json
 import logging
+import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from pydantic import JsonValue, ValidationError
 from raylm.config.base import flatten, read_scalars
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import DeepspeedConfig
+from raylm.config.trainer import DeepspeedConfig, TrainerConfig
 from raylm.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -91,6 +92,7 @@ _NEUTRAL_VALUES = {
     "communication_data_type": "fp32",
     "gradient_predivide_factor": 1,
     "optimizer.params.bias_correction": True,
+    "scheduler.params.last_batch_iteration": -1,
     "tensor_parallel.autotp_size": 1,
 }
 """Dotted key -> the only supported value. For other unknown keys, that is false, 0 or null."""
@@ -164,14 +166,17 @@ def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     content = _read_json(source) if isinstance(source, str) else source
     stated = _list_stated_settings(content, user, num_workers)
     derived = {item.setting: item.value for item in stated}
+    derived = _derive_defaults(content, derived, user, num_workers) | derived
     effective = {"deepspeed.stage": DeepspeedConfig().stage, **derived, **user}
     stage = effective["deepspeed.stage"]
     has_other_optimizer = derived.get("optimizer.name") not in (None, effective.get("optimizer.name"))
+    has_other_schedule = derived.get("schedule.name") not in (None, effective.get("schedule.name"))
     excluded = {
         "deepspeed.offload_param": stage != 3,
         "deepspeed.offload_optimizer": stage == 0,
         "training.precision": stage != 0 and derived.get("training.precision") == "fp16",
         "schedule.warmup_steps": user.get("schedule.warmup_ratio"),
+        "schedule.warmup_type": has_other_schedule,
         **{name: has_other_optimizer for name in derived if name.startswith("optimizer.options.")},
     }
     derived = {name: value for name, value in derived.items() if name not in user and not excluded.get(name)}
@@ -187,6 +192,8 @@ def forget_replaced_json(tree: dict[str, Any], overrides: Mapping[str, Any]) -> 
         return
     stated = _list_stated_settings(read_scalars(section["config"], {Any}), {}, num_workers=1)
     former = {item.setting: item.value for item in stated}
+    if not section["config"].get("zero_optimization") and read_scalars(section.get("stage"), {Any}) == 0:
+        former["deepspeed.stage"] = 0
     for name in ("stage", *_OFFLOADED):
         value = former.get(f"deepspeed.{name}", DeepspeedConfig.model_fields[name].default)
         if read_scalars(section.get(name), {Any}) == value:
@@ -316,11 +323,26 @@ def _list_stated_settings(
     return list({item.setting: item for item in stated}.values())
 
 
+def _derive_defaults(
+    content: Mapping[str, Any], stated: Mapping[str, Any], user: Mapping[str, Any], num_workers: int
+) -> dict[str, Any]:
+    """Returns the defaults of raylm that a JSON changes without stating them. stated, user: settings by dotted key."""
+    defaults = {}
+    asks_for_zero = "training.strategy" in user or any(user.get(f"deepspeed.{kind}") for kind in _OFFLOADED)
+    if not content.get("zero_optimization") and not asks_for_zero:
+        defaults["deepspeed.stage"] = 0
+    size = user.get("training.micro_batch_size", stated.get("training.micro_batch_size"))
+    if "training.micro_batch_size" in stated and isinstance(size, int) and size > 0:
+        smallest = size * num_workers
+        defaults["training.global_batch_size"] = math.ceil(TrainerConfig().global_batch_size / smallest) * smallest
+    return defaults
+
+
 def _translate_accumulation(
     values: Mapping[str, Any], settings: Mapping[str, Any], num_workers: int
 ) -> Iterator[StatedSetting]:
     steps = values.get(_ACCUMULATION)
-    micro_batch_size = values.get("train_micro_batch_size_per_gpu", settings.get("training.micro_batch_size", 1))
+    micro_batch_size = settings.get("training.micro_batch_size", values.get("train_micro_batch_size_per_gpu", 1))
     if isinstance(steps, int) and isinstance(micro_batch_size, int):
         yield StatedSetting(_ACCUMULATION, "training.global_batch_size", steps * micro_batch_size * num_workers)
 
@@ -330,7 +352,7 @@ def _translate_offloading(values: Mapping[str, Any]) -> Iterator[StatedSetting]:
         key = f"{_ZERO}{kind}.device"
         former_key = _ZERO + former_name
         if key in values:
-            yield StatedSetting(key, f"deepspeed.{kind}", values[key] == "cpu")
+            yield StatedSetting(key, f"deepspeed.{kind}", str(values[key]).lower() == "cpu")
         elif former_key in values:
             yield StatedSetting(former_key, f"deepspeed.{kind}", bool(values[former_key]))
 

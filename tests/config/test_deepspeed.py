@@ -96,6 +96,11 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
         ({"fp16": {"enabled": True}, "zero_optimization": {"stage": 0}}, {"training.precision": "fp16"}),
         ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
         ({"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5}, {"training.global_batch_size": 30}),
+        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": 12}),
+        ({"train_micro_batch_size_per_gpu": 3, "train_batch_size": 6}, {"training.global_batch_size": 6}),
+        ({"fp16": {"enabled": True}}, {"training.precision": "fp16", "deepspeed.stage": 0}),
+        ({"zero_optimization": {"offload_param": {"device": "CPU"}}}, {"deepspeed.offload_param": True}),
+        ({"scheduler": {"type": "WarmupLR", "params": {"last_batch_iteration": -1}}}, {"schedule.name": "constant"}),
         ({"gradient_clipping": 0}, {"optimizer.max_grad_norm": 1e30}),
         (
             {"optimizer": {"type": "Adam", "params": {"lr": 0.1, "betas": [0.8, 0.9], "weight_decay": 0.2}}},
@@ -146,6 +151,27 @@ def test_values_of_the_file_become_settings(
         ({"gradient_clipping": 0.5}, "optimizer.max_grad_norm=0.5", {"optimizer.max_grad_norm": 0.5}, ""),
         ({"gradient_accumulation_steps": 3}, "training.micro_batch_size=2", {"training.global_batch_size": 12}, ""),
         (
+            {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 1},
+            "training.micro_batch_size=2",
+            {"training.global_batch_size": 16},
+            "training.micro_batch_size=1, but the run uses 2",
+        ),
+        (
+            {"gradient_accumulation_steps": 3},
+            "training.global_batch_size=12",
+            {"training.global_batch_size": 12},
+            "training.global_batch_size=6, but the run uses 12",
+        ),
+        ({"bf16": {"enabled": True}}, "training.method=qlora", {"deepspeed.stage": 0}, ""),
+        ({"bf16": {"enabled": True}}, "training.strategy=deepspeed", {"deepspeed.stage": 3}, ""),
+        ({"bf16": {"enabled": True}}, "deepspeed.offload_param=true", {"deepspeed.stage": 3}, ""),
+        (
+            {"scheduler": {"type": "WarmupLR"}},
+            "schedule.name=cosine",
+            {"schedule.warmup_type": "linear"},
+            'schedule.warmup_type="log", but the run uses "linear"',
+        ),
+        (
             {"optimizer": {"type": "AdamW", "params": {"eps": 0.1}}},
             "optimizer.name=lion",
             {"optimizer.name": "lion", "optimizer.options.eps": None},
@@ -186,10 +212,11 @@ def test_a_stored_run_loads_to_the_same_settings(overrides: tuple[str, ...], tmp
     ("first", "stage"),
     [
         ({}, 2),
+        ({"deepspeed.config": {"gradient_clipping": 0.5}}, 2),
         ({"deepspeed.config": {"zero_optimization": {"stage": 3}}}, 2),
         ({"deepspeed": {"stage": 1, "config": {"zero_optimization": {"stage": 3}}}}, 1),
     ],
-    ids=["no file", "another file", "a stage of the user"],
+    ids=["no file", "a file without a stage", "another file", "a stage of the user"],
 )
 def test_a_new_file_applies_to_a_stored_run(first: dict[str, Any], stage: int, tmp_path: Path) -> None:
     stored = tmp_path / "config.yaml"

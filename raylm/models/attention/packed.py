@@ -266,6 +266,10 @@ def _attend_causally(
             mask = mask.triu(num_prefix_keys - window + 1)
         if needs_scores:
             return _attend_with_explicit_scores(query, key, value, mask, dropout, scaling, softcap, sinks)
+    if query.is_cuda and query.shape[1] != key.shape[1] and not _can_use_flash_kernel(query, value, mask):
+        # On GPUs, the only other kernel for grouped heads stores the scores of all pairs of tokens.
+        key = _repeat_heads(key, query.shape[1])
+        value = _repeat_heads(value, query.shape[1])
     return scaled_dot_product_attention(
         query,
         key,
@@ -276,6 +280,20 @@ def _attend_causally(
         scale=scaling,
         enable_gqa=query.shape[1] != key.shape[1],
     )
+
+
+def _can_use_flash_kernel(query: Tensor, value: Tensor, mask: Tensor | None) -> bool:
+    """Returns whether SDPA can use its flash-attention kernel for these tensors on a GPU."""
+    has_16_bits = query.dtype != torch.float32 or torch.is_autocast_enabled("cuda")
+    has_supported_heads = query.shape[-1] == value.shape[-1] <= 256
+    return (
+        mask is None and has_16_bits and has_supported_heads and torch.cuda.get_device_capability(query.device)[0] >= 8
+    )
+
+
+def _repeat_heads(states: Tensor, num_heads: int) -> Tensor:
+    """Returns keys or values with one head for each head of the queries."""
+    return states.repeat_interleave(num_heads // states.shape[1], dim=1)
 
 
 def _attend_with_explicit_scores(
@@ -289,7 +307,8 @@ def _attend_with_explicit_scores(
     sinks: Tensor | None,
 ) -> Tensor:
     """Computes attention with soft-capping or sinks, which SDPA does not support. Stores the scores of one sequence."""
-    key, value = (part.repeat_interleave(query.shape[1] // part.shape[1], dim=1) for part in (key, value))
+    key = _repeat_heads(key, query.shape[1])
+    value = _repeat_heads(value, query.shape[1])
     if scaling is None:
         scaling = query.shape[-1] ** -0.5
     scores = query @ key.transpose(2, 3) * scaling

@@ -12,6 +12,7 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.errors import first_line
+from raylm.models.attention.packed import SEGMENTS
 from raylm.models.attention.state_space import find_mixers
 from raylm.models.load import build_meta_model, select_attention
 from raylm.models.vision import get_vision_modules
@@ -31,6 +32,8 @@ _BYTES_PER_FEATURE = 8
 """Activations of a token for each input and output feature of a matrix. Llama has about 4 in fp32."""
 _BYTES_PER_TOKEN_PAIR = 4
 """For the masks of attention."""
+_BYTES_PER_SCORE = 24
+"""For the copies of an attention score with soft-capping or sinks."""
 _BYTES_PER_LOGIT = 24
 _LOSS_CHUNK_TOKENS = 1024
 _ADAPTER_FACTOR = 2
@@ -39,6 +42,8 @@ _SHARED_PROMPT_FACTOR = 2
 """Rollouts repeat the keys, values and last hidden states of their prompt."""
 _UNPLANNED_FACTOR = 16
 """For the activations of layers that the planner does not count."""
+_SOFTCAP = "attn_logit_softcapping"
+"""Attribute of an attention layer in transformers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +95,8 @@ def choose_checkpointing(config: TrainConfig, limits: MemoryLimits, precision: s
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
     if not model.supports_gradient_checkpointing:
         return CheckpointingChoice(False, f"{type(model).__name__} does not support it")
-    unplanned = _find_unplanned_part(config, model)
+    has_segments = limits.gpu is None or _uses_segments_on_gpu(config, model, precision)
+    unplanned = _find_unplanned_part(config, model, has_segments_on_gpu=has_segments and limits.gpu is not None)
     bound = compute_upper_bound(config, model, is_planned=not unplanned)
     demands = _list_demands(limits, gpu=bound, host=bound)
     if _fits(demands):
@@ -98,7 +104,7 @@ def choose_checkpointing(config: TrainConfig, limits: MemoryLimits, precision: s
     if unplanned:
         return CheckpointingChoice(True, f"the planner does not count the memory of {unplanned}", is_certain=False)
     try:
-        return _choose_by_planner(config, limits, precision)
+        return _choose_by_planner(config, limits, precision, has_segments=has_segments)
     except Exception as error:  # the code of a model can fail in any way on tensors without values
         reason = f"the planner cannot trace this model ({type(error).__name__}: {first_line(error)})"
         return CheckpointingChoice(True, reason, is_certain=False)
@@ -123,6 +129,10 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
     if not is_planned:
         activations *= _UNPLANNED_FACTOR
     activations += tokens**2 * _BYTES_PER_TOKEN_PAIR
+    if _has_explicit_scores(model):
+        text_config = model.config.get_text_config()
+        heads = text_config.num_hidden_layers * text_config.num_attention_heads
+        activations += heads * tokens * config.data.max_seq_len * _BYTES_PER_SCORE
     logits = min(tokens, _LOSS_CHUNK_TOKENS) * model.config.get_text_config().vocab_size
     parameters = model.num_parameters()
     if config.objective.teacher:
@@ -131,7 +141,29 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
     return total
 
 
-def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel") -> str:
+def _uses_segments_on_gpu(config: TrainConfig, model: "PreTrainedModel", precision: str) -> bool:
+    """Returns whether a run on GPUs has `segments` attention. Without a GPU here, `auto` is assumed to find a faster
+    one."""
+    if config.model.attention != "auto" or not torch.cuda.is_available():
+        return config.model.attention == "segments"
+    return select_attention(config.model, model.config, torch.device("cuda"), precision=precision) == SEGMENTS
+
+
+def _has_explicit_scores(model: "PreTrainedModel") -> bool:
+    """Returns whether `segments` stores the attention scores of a model: with soft-capping or sinks."""
+    return any(getattr(part, name, None) is not None for part in model.modules() for name in (_SOFTCAP, "sinks"))
+
+
+def _stores_masks(config: TrainConfig, model: "PreTrainedModel") -> bool:
+    """Returns whether `segments` passes masks to PyTorch's kernels, for windows or shared prompts. With explicit scores
+    it calls no such kernel, and the planner sees all tensors."""
+    if _has_explicit_scores(model):
+        return False
+    window = getattr(model.config.get_text_config(), "sliding_window", None) or math.inf
+    return config.objective.is_online or window < config.data.max_seq_len
+
+
+def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel", *, has_segments_on_gpu: bool) -> str:
     """Returns the part of a run whose activations the planner does not count, or an empty string."""
     if find_mixers(model):  # their memory depends on the installed kernels
         return "state-space layers"
@@ -142,20 +174,25 @@ def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel") -> str:
         attention = select_attention(config.model, model.config, torch.device("cpu"), precision="fp32")
     if attention == "eager":
         return "eager attention"
+    if has_segments_on_gpu and _stores_masks(config, model):
+        return "segments attention with masks"
     return ""
 
 
-def _choose_by_planner(config: TrainConfig, limits: MemoryLimits, precision: str) -> CheckpointingChoice:
+def _choose_by_planner(
+    config: TrainConfig, limits: MemoryLimits, precision: str, *, has_segments: bool
+) -> CheckpointingChoice:
     settings: list[Setting] = [False, True]
     if limits.gpu is not None:  # on a CPU, offloading saves nothing
         settings.append("offload")
     demands: dict[Setting, list[_Demand]] = {}
     for setting in settings:
-        demands[setting] = _estimate_demands(config.replace_checkpointing(setting), limits, precision)
+        variant = config.replace_checkpointing(setting)
+        demands[setting] = _estimate_demands(variant, limits, precision, has_segments=has_segments)
         if _fits(demands[setting]):
             break
-    # The larger excess counts first. Among equal settings, `min` returns the first, which is the fastest.
-    best = min(demands, key=lambda setting: sorted((demand.overuse for demand in demands[setting]), reverse=True))
+    # Among equal settings, `min` returns the first, which is the fastest.
+    best = min(demands, key=lambda setting: _rank_excess(demands[setting], limits))
     needs = " and ".join(demand.describe() for demand in demands[best])
     others = [
         f"{str(other).lower()} needs {format_gib(demands[other][0].needed)}" for other in demands if other != best
@@ -167,18 +204,32 @@ def _choose_by_planner(config: TrainConfig, limits: MemoryLimits, precision: str
     return replace(choice, reason=f"no setting leaves {MARGIN:.0%} of the memory free: {reason}", is_certain=False)
 
 
-def _estimate_demands(config: TrainConfig, limits: MemoryLimits, precision: str) -> list[_Demand]:
+def _rank_excess(demands: list[_Demand], limits: MemoryLimits) -> tuple[bool, list[float]]:
+    """Returns a key that sorts settings by their larger excess. Those that need more than the whole GPU come last: they
+    are sure to fail, while the limit of the host is a cautious share."""
+    exceeds_gpu = limits.gpu is not None and demands[0].needed > limits.gpu
+    return exceeds_gpu, sorted((demand.overuse for demand in demands), reverse=True)
+
+
+def _estimate_demands(
+    config: TrainConfig, limits: MemoryLimits, precision: str, *, has_segments: bool
+) -> list[_Demand]:
+    """Traces a full micro-batch of the longest sequences. has_segments: whether the run has `segments` attention."""
     from raylm.training.planning.memory import estimate_memory_by_strategy
     from raylm.training.planning.meta_module import build_meta_module
 
     tokens = config.micro_batch_tokens
     module, _ = build_meta_module(config, precision)
+    if not has_segments:  # the trace has `segments`, which stores the scores for soft-capping. Fused kernels do not
+        for part in module.modules():
+            if hasattr(part, _SOFTCAP):
+                setattr(part, _SOFTCAP, None)
     (memory,) = estimate_memory_by_strategy(
         module,
         config,
         tokens=tokens,
         loss_tokens=tokens,
-        sequences=1,
+        sequences=math.ceil(tokens / config.data.max_seq_len),
         precision=precision,
         on_gpu=limits.gpu is not None,
         limit_bytes=0,

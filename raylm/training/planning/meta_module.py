@@ -18,8 +18,10 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     model.to(read_stored_dtype(config.model, download=False))
     model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
     model.config.use_cache = False
+    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
+    training = config.training.model_copy(update={"compile": False})
     with torch.device("meta"):
-        module = LossModule(prepare_model(model, config))
+        module = LossModule(prepare_model(model, config.model_copy(update={"training": training})))
     convert_weights(module.model, precision)
     trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -206,3 +207,37 @@ def test_borders_are_where_positions_begin_anew(implementation: str) -> None:
         assert arguments["cu_seq_lens_k"] is arguments["cu_seq_lens_q"]
         assert arguments["max_length_q"] == arguments["max_length_k"] == max(LENGTHS)
     assert "attention_mask" not in arguments
+
+
+class OnCuda(torch.Tensor):
+    """A tensor on the CPU that says it is on a GPU."""
+
+    is_cuda = True
+
+
+@pytest.mark.parametrize(
+    ("capability", "dtype", "window", "key_heads"),
+    [
+        (8, torch.bfloat16, None, 2),
+        (7, torch.bfloat16, None, 4),
+        (8, torch.float32, None, 4),
+        (8, torch.bfloat16, 3, 4),
+    ],
+)
+def test_a_gpu_gets_grouped_heads_only_for_its_flash_kernel(
+    capability: int, dtype: torch.dtype, window: int | None, key_heads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    states = [torch.randn(1, heads, 6, 8, dtype=dtype) for heads in (4, 2, 2)]
+    expected, _ = segments_attention(torch.nn.Module(), *states, None, sliding_window=window)
+    seen = []
+
+    def attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, **options: Any) -> torch.Tensor:
+        seen.append(key.shape[1])
+        return torch.nn.functional.scaled_dot_product_attention(query, key, value, **options)
+
+    monkeypatch.setattr("raylm.models.attention.packed.scaled_dot_product_attention", attend)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (capability, 0))
+    on_cuda = [part.as_subclass(OnCuda) for part in states]
+    output, _ = segments_attention(torch.nn.Module(), *on_cuda, None, sliding_window=window)
+    assert seen == [key_heads]
+    torch.testing.assert_close(output.as_subclass(torch.Tensor), expected)

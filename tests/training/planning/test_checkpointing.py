@@ -7,6 +7,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 from transformers import LlamaConfig
+from transformers.models.llama.modeling_llama import LlamaMLP
 
 from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
@@ -41,7 +42,8 @@ def save_without_weights(config: LlamaConfig, folder: Path) -> Path:
 
 def estimate(config: TrainConfig, setting: Setting, precision: str = "fp32") -> list[float]:
     """Returns the bytes on a GPU and in the host."""
-    return [demand.needed for demand in _estimate_demands(config.replace_checkpointing(setting), UNLIMITED, precision)]
+    demands = _estimate_demands(config.replace_checkpointing(setting), UNLIMITED, precision, has_segments=True)
+    return [demand.needed for demand in demands]
 
 
 def choose(config: TrainConfig, gpu: float | None, host: float) -> CheckpointingChoice:
@@ -66,6 +68,7 @@ def test_the_fastest_setting_that_fits_is_chosen(config: TrainConfig) -> None:
         (plain - 1, host + 1, True, True),
         (recomputed - 1, offloaded_host + 1, "offload", True),
         (recomputed - 1, host + 1, True, False),  # the host is too small for offloading
+        ((recomputed - 1) * (1 - MARGIN), host / 2, "offload", False),  # `true` needs more than the whole GPU
         (offloaded - 1, GIB, "offload", False),
     ]:
         choice = choose(config, gpu_bytes, host_bytes)
@@ -109,13 +112,48 @@ def test_memory_that_the_planner_does_not_count_is_not_trusted(tiny_model_dir: P
     assert choose(config, 100 * GIB, 100 * GIB).setting is False
 
 
+def test_blocks_are_compiled_after_a_trace(tiny_model_dir: Path, tmp_path: Path) -> None:
+    estimate(make_config(tiny_model_dir, tmp_path, "training.compile=true"), False)
+    graphs = []
+
+    def record(graph: torch.fx.GraphModule, inputs: list[torch.Tensor]) -> torch.fx.GraphModule:
+        graphs.append(graph)
+        return graph
+
+    mlp = LlamaMLP(LlamaConfig(hidden_size=32, intermediate_size=8))
+    torch.compile(mlp.forward, backend=record)(torch.ones(1, 32))
+    assert len(graphs) == 1
+    assert sum(node.target is torch.nn.functional.linear for node in graphs[0].graph.nodes) == 3
+
+
+def test_masks_of_segments_on_a_gpu_are_not_trusted(tmp_path: Path) -> None:
+    model = save_without_weights(families._config("mistral", {"sliding_window": 4096}), tmp_path)
+    for attention, length, is_planned in [("segments", 4097, False), ("segments", 4096, True), ("varlen", 4097, True)]:
+        config = make_config(model, tmp_path, f"data.max_seq_len={length}")
+        config = config.model_copy(update={"model": config.model.model_copy(update={"attention": attention})})
+        choice = choose(config, GIB / 2, GIB / 2)
+        assert choice.is_certain == is_planned, choice.reason
+        assert ("segments attention with masks" in choice.reason) != is_planned
+
+
+def test_scores_count_per_sequence_and_only_without_a_fused_kernel(tmp_path: Path) -> None:
+    model = save_without_weights(families._config("gemma2", families.FAMILIES["gemma2"].settings), tmp_path)
+    sizes = ("data.max_seq_len=2048", "training.micro_batch_size=8", "training.global_batch_size=8")
+    config = make_config(model, tmp_path, *sizes)
+    heads = build_meta_model(config.model).config.num_attention_heads
+    with_scores, _ = estimate(config, False)
+    assert 8 * heads * 2048**2 * 4 < with_scores < heads * (8 * 2048) ** 2 * 4
+    assert choose(config, with_scores / 4, math.inf).setting is False
+    assert choose(make_config(model, tmp_path, *sizes, "model.attention=segments"), with_scores - 1, math.inf).setting
+
+
 def test_a_model_without_gradient_checkpointing(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("transformers.LlamaForCausalLM.supports_gradient_checkpointing", False)
     assert choose(config, 1, 1).describe() == "false: LlamaForCausalLM does not support it"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["llama", "gemma3_text", "qwen3_moe", "gpt_neox"])
+@pytest.mark.parametrize("family", ["llama", "gemma2", "gpt_oss", "gemma3_text", "qwen3_moe", "gpt_neox"])
 @pytest.mark.parametrize("method", [[], ["training.method=lora", "lora.use_dora=true", "lora.dropout=0.1"]], ids=str)
 def test_the_bound_is_above_the_plan(tmp_path: Path, family: str, method: list[str]) -> None:
     model = save_without_weights(families._config(family, families.FAMILIES[family].settings), tmp_path)
