@@ -36,6 +36,7 @@ from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
 from raylm.utils.ray_internals import (
+    has_started_ray,
     is_preempted,
     make_controller_callback,
     make_torch_config,
@@ -217,10 +218,10 @@ def _build_trainer_class() -> "type[TorchTrainer]":
 
     DatasetsCallback starts an actor that splits datasets; each worker of raylm reads its own micro-batches.
     PlacementGroupCleanerCallback starts one that asks Ray's state API for dead controllers. A local Ray has no state
-    API, so `free_placement_group` is used.
+    API, so `free_placement_group` is used. A Ray that the user's program has started ends with it.
     """
     unneeded = ["DatasetsCallback"]
-    if uses_local_ray():
+    if uses_local_ray() or has_started_ray():
         unneeded.append("PlacementGroupCleanerCallback")
     return make_trainer_class(without_callbacks=unneeded)
 
