@@ -9,7 +9,7 @@ import pytest
 from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
-from raylm.utils.cluster import _make_connection_error, check_address
+from raylm.utils.cluster import _make_connection_error, check_address, connect_to_ray
 
 PROGRAM = """
 import os
@@ -77,3 +77,13 @@ def test_a_cluster_with_another_version_of_ray_is_described() -> None:
         check_version_info(cluster, "10.0.0.2")
     said = str(_make_connection_error("10.0.0.1:6379", raised.value))
     assert "The cluster was started with: Ray: 2.1.0 Python: 3.9.1 This process on 10.0.0.2 was started with: " in said
+
+
+@pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.parametrize(("address", "warns"), [("10.0.0.1:6379", True), ("auto", False), (None, False)])
+def test_an_address_that_is_not_used_is_reported(
+    address: str | None, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As after `ray.data.read_parquet`, which starts a Ray if there is none."""
+    with connect_to_ray(address, num_cpus=1):
+        assert ("the cluster at 10.0.0.1:6379 is not used" in caplog.text) == warns
