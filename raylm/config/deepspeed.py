@@ -331,20 +331,33 @@ def _derive_defaults(
     asks_for_zero = "training.strategy" in user or any(user.get(f"deepspeed.{kind}") for kind in _OFFLOADED)
     if not content.get("zero_optimization") and not asks_for_zero:
         defaults["deepspeed.stage"] = 0
-    size = user.get("training.micro_batch_size", stated.get("training.micro_batch_size"))
-    if "training.micro_batch_size" in stated and isinstance(size, int) and size > 0:
-        smallest = size * num_workers
-        defaults["training.global_batch_size"] = math.ceil(TrainerConfig().global_batch_size / smallest) * smallest
+    stated_size = stated.get("training.micro_batch_size")
+    if isinstance(stated_size, int):
+        global_size = _round_up(TrainerConfig().global_batch_size, stated_size, num_workers)
+        defaults["training.global_batch_size"] = _round_up(
+            global_size, user.get("training.micro_batch_size"), num_workers
+        )
     return defaults
 
 
 def _translate_accumulation(
     values: Mapping[str, Any], settings: Mapping[str, Any], num_workers: int
 ) -> Iterator[StatedSetting]:
+    """The global batch stays that of the file if the user lowers the micro-batch size, for example to save memory."""
     steps = values.get(_ACCUMULATION)
-    micro_batch_size = settings.get("training.micro_batch_size", values.get("train_micro_batch_size_per_gpu", 1))
-    if isinstance(steps, int) and isinstance(micro_batch_size, int):
-        yield StatedSetting(_ACCUMULATION, "training.global_batch_size", steps * micro_batch_size * num_workers)
+    user_size = settings.get("training.micro_batch_size", 1)
+    size = values.get("train_micro_batch_size_per_gpu", user_size)
+    if isinstance(steps, int) and isinstance(size, int):
+        global_size = _round_up(steps * size * num_workers, user_size, num_workers)
+        yield StatedSetting(_ACCUMULATION, "training.global_batch_size", global_size)
+
+
+def _round_up(global_size: int, micro_batch_size: object, num_workers: int) -> int:
+    """Returns the next global batch size that all workers can fill. Ignores an invalid micro-batch size."""
+    if not isinstance(micro_batch_size, int) or micro_batch_size < 1:
+        return global_size
+    multiple = micro_batch_size * num_workers
+    return math.ceil(global_size / multiple) * multiple
 
 
 def _translate_offloading(values: Mapping[str, Any]) -> Iterator[StatedSetting]:

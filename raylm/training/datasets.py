@@ -90,7 +90,8 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     reader = open_reader(config, dataset)
     window, report = reader.read(0)
     report.write_rejected(folder / REJECTED_FILE)
-    _check_window(config, report)
+    report.check_unused_content()
+    report.check_malformed(data_config.on_bad_row)
     report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
     held_out = None
@@ -123,10 +124,16 @@ def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background:
     return WindowReader(dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds)
 
 
-def _check_window(config: TrainConfig, report: DataReport) -> None:
-    """Raises DataError for the rows of a window that stop a run, whatever the other windows contain."""
-    report.check_unused_content()
-    report.check_malformed(config.data.on_bad_row)
+def warn_about_unused_content(report: DataReport) -> bool:
+    """Warns of a column with unused content in a later window, and returns whether there is one.
+
+    It does not stop the run: the pieces of a window do not show how often a column has content in its file, and other
+    `columns` could not continue a run that has started.
+    """
+    for content in report.unused_content[:1]:
+        error = content.to_error()
+        logger.warning("%s: %s The run continues without this content.", error.where, error.problem)
+    return bool(report.unused_content)
 
 
 def remove_held_out(
@@ -167,10 +174,12 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
             format_count(num_windows, "window"),
         )
         counter = StepCounter(config, data.table)
+        has_warned = False
         with closing(reader.read_all(first=1)) as windows:
             for number, (window, window_report) in enumerate(windows, 1):
                 window_report.write_rejected(folder / REJECTED_FILE, append=True)
-                _check_window(config, window_report)
+                window_report.check_malformed(config.data.on_bad_row)
+                has_warned = has_warned or warn_about_unused_content(window_report)
                 table, window_report = remove_held_out(window, window_report, data.held_out)
                 if number == 1:
                     warn_about_repeated_prompts(config, window_report)

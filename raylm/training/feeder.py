@@ -31,6 +31,7 @@ from raylm.training.datasets import (
     open_reader,
     remove_held_out,
     warn_about_repeated_prompts,
+    warn_about_unused_content,
 )
 from raylm.training.job import WorkerJob
 from raylm.training.run_length import get_packing_options
@@ -92,17 +93,13 @@ class WindowPlanner:
         return Window(table, plan)
 
     def _warn(self, number: int, report: DataReport) -> None:
-        """Logs what no earlier window has shown. Unused content does not stop the run here, because other `columns`
-        would need a new run."""
+        """Logs what no earlier window has shown."""
         if number == 1 and number not in self._reports:
             warn_about_repeated_prompts(self._job.config, report)
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
-        if report.unused_content and not self._has_reported_content:
-            self._has_reported_content = True
-            error = report.unused_content[0].to_error()
-            logger.warning("%s: %s The run continues without this content.", error.where, error.problem)
+        self._has_reported_content = self._has_reported_content or warn_about_unused_content(report)
 
     def _save_report(self, number: int, report: DataReport) -> None:
         folder = self._job.run.windows
@@ -119,7 +116,8 @@ class WindowPlanner:
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
             problem = "has other tokens than before, for example because an image has changed or cannot be read."
-            raise DataError(f"data.train, window {number + 1}", problem, "Restore the files.")
+            remedy = f"Restore the files. To accept them, delete {file}; the run may then repeat or skip rows."
+            raise DataError(f"data.train, window {number + 1}", problem, remedy)
         if not file.is_file():
             write_atomically(file, digest)
 

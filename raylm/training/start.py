@@ -18,6 +18,7 @@ from typing import Any
 from raylm.config.data import DataConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.batching.sampler import BatchOrder
+from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
 from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
@@ -30,6 +31,7 @@ from raylm.runs.attempts import (
     describe_changes,
     read_attempts,
 )
+from raylm.runs.checkpoints.layout import WINDOWS
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import OPEN_END, watch_run
@@ -119,8 +121,7 @@ def start_run(
             set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
             append_attempt(run.path, attempt)
             if data:
-                if not point.checkpoint:  # without a step, the data may have changed
-                    shutil.rmtree(run.windows, ignore_errors=True)
+                _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
                 write_piece_list(run, data.prepared.dataset)
                 data.write_summary(run, data.prepared.report)
             yield StartedRun(job, resources, data)
@@ -150,6 +151,18 @@ def _check_fingerprint(
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
         check_replayed_run(rollout.replay, fingerprint)
+
+
+def _clear_outdated_windows(run: RunDir, attempt: Attempt, *, has_checkpoint: bool) -> None:
+    """Deletes the records of windows, unless they belong to the data of this attempt and of its checkpoint. An earlier
+    attempt that took no step may have had other data."""
+    key = compute_key({name: value for name, value in attempt.fingerprint.items() if name.startswith(("data", "run"))})
+    marker = run.windows / f"data-{key}"
+    if not (has_checkpoint and marker.is_file()):
+        shutil.rmtree(run.windows, ignore_errors=True)
+    if WINDOWS in attempt.fingerprint:
+        run.windows.mkdir(exist_ok=True)
+        marker.touch()
 
 
 def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:

@@ -153,7 +153,19 @@ def test_values_of_the_file_become_settings(
         (
             {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 1},
             "training.micro_batch_size=2",
-            {"training.global_batch_size": 16},
+            {"training.global_batch_size": 8},
+            "training.micro_batch_size=1, but the run uses 2",
+        ),
+        (
+            {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 4},
+            "training.micro_batch_size=1",
+            {"training.global_batch_size": 32},
+            "training.micro_batch_size=4, but the run uses 1",
+        ),
+        (
+            {"gradient_accumulation_steps": 1, "train_micro_batch_size_per_gpu": 1},
+            "training.micro_batch_size=2",
+            {"training.global_batch_size": 4},
             "training.micro_batch_size=1, but the run uses 2",
         ),
         (

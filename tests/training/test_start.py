@@ -231,6 +231,30 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
 
 
+def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_path: Path) -> None:
+    write_rows(tmp_path / "rows.jsonl", "hello", count=80)
+    write_rows(tmp_path / "other.jsonl", "world", count=80)
+    origin = {"training.resume": str(save(start(WINDOWS, {"run.dir": "other"}), 2))}
+    record = start(WINDOWS, {"data.train": "other.jsonl"}).run.windows / "000001.sha256"
+    record.touch()  # the feeder writes it while the model loads
+    start(WINDOWS, origin)
+    assert not record.exists()
+    record.touch()
+    start(WINDOWS, origin, {"optimizer.learning_rate": 0.5, "training.max_steps": 20})
+    assert record.exists()
+
+
+def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
+    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [{"prompt": f"question {number}", "completion": "yes"} for number in range(260)]
+    for row in rows[220:]:
+        row["context"] = "This is a text that the model should see first."
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    start({"data.piece_bytes": 4000, "data.window_bytes": 4000, "data.shuffle": False})
+    assert caplog.text.count("The run continues without this content") == 1
+
+
 def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(start: Start, tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     write_rows(file, "hello", count=80)

@@ -107,7 +107,8 @@ class DataReport:
         )
 
     def add(self, other: "DataReport") -> "DataReport":
-        """Returns the sum with the report of a later window. Its size does not depend on the number of rows."""
+        """Returns the sum with the report of a later window. Its size does not depend on the number of rows.
+        `unused_content` stays that of the first window."""
         first_rows: dict[str, RejectedRow] = {}
         for row in (*self.rejected, *other.rejected):
             first_rows.setdefault(row.reason, row)
@@ -123,7 +124,6 @@ class DataReport:
             sources=tuple(sources),
             omitted=_add_counts(self.omitted, other.omitted),
             kinds=_add_counts(self.kinds, other.kinds),
-            unused_content=self.unused_content or other.unused_content,
         )
 
     def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float) -> None:
