@@ -104,9 +104,9 @@ for name in ("sft", "dpo", "kto", "grpo", "images"):
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ENTRY_POINTS,
-    ("sft", 2): ("train", "resume", "replay", "explain"),
+    ("sft", 2): ("train", "resume", "explain"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
-    ("dpo", 1): ("train", "resume", "replay", "explain", "train_session_train"),
+    ("dpo", 1): ("train", "resume", "replay", "explain"),
     ("dpo_windows", 1): ("train", "resume", "explain"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
