@@ -5,10 +5,10 @@ shuffles and packs it once for all workers, and keeps it in the object store of 
 window with it. A window depends only on its epoch and its number, so the feeder has no state that a restart would lose.
 """
 
-import asyncio
 import json
 import logging
 import shutil
+import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -46,6 +46,8 @@ logger = logging.getLogger(__name__)
 
 _NUM_KEPT = 3
 """Number of windows that the feeder keeps: the current one, the next one, and one for ranks that are behind."""
+_MAX_CALLS = 256
+"""Number of workers that can wait for a window at once. Others wait in the queue of the actor."""
 _MAX_RETRIES = 3
 _SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
 
@@ -139,21 +141,22 @@ class Feeder:
         quiet_ray()
         self._planner: WindowPlanner | None = None
         self._thread = ThreadPoolExecutor(1, "raylm-feeder")
+        self._lock = threading.Lock()
         self._windows: dict[tuple[int, int], Future[ObjectRef[Window]]] = {}
 
-    async def get(self, job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> "list[ObjectRef[Window]]":
+    def get(self, job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> "list[ObjectRef[Window]]":
         """Returns the reference of a window. Raises DataError. References are in lists, so that Ray does not resolve
         them."""
         key = (epoch, number)
-        future = self._windows.pop(key, None) or self._thread.submit(self._publish, job[0], epoch, number)
-        self._windows[key] = future
-        if len(self._windows) > _NUM_KEPT:
-            del self._windows[next(iter(self._windows))]
-        try:
-            return [await asyncio.shield(asyncio.wrap_future(future))]  # other workers wait for the same future
-        finally:
-            if future.done() and not isinstance(future.exception(), DataError | None):  # a restart may succeed
+        with self._lock:
+            future = self._windows.pop(key, None) or self._thread.submit(self._publish, job[0], epoch, number)
+            self._windows[key] = future
+            if len(self._windows) > _NUM_KEPT:
+                del self._windows[next(iter(self._windows))]
+        if not isinstance(future.exception(), DataError | None):  # restarted workers may succeed
+            with self._lock:
                 self._windows.pop(key, None)
+        return [future.result()]
 
     def _publish(self, job_reference: "ObjectRef[FeederJob]", epoch: int, number: int) -> "ObjectRef[Window]":
         import ray
@@ -176,7 +179,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     first_report = None if data.is_fully_read else data.report
     references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report, data.digests))]
     node = ray.get_runtime_context().get_node_id()
-    feeder = start_actor(node, Feeder, max_restarts=-1, max_task_retries=_MAX_RETRIES)
+    feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:
         start = max(job.read_window_start(), WindowStart(window=1))  # the driver has the first window
         feeder.get.remote(references, start.epoch, start.window)
