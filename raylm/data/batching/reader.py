@@ -3,6 +3,7 @@
 Micro-batches are distributed to the workers in turn. So global batch k is the same for any number of workers.
 """
 
+import math
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
@@ -148,7 +149,8 @@ class StepReader:
         if start.window + 1 < order.num_windows:
             end = WindowStart(start.epoch, start.window + 1, position)
         else:
-            end = WindowStart(start.epoch + 1, 0, position + -position % order.global_batch_size)
+            num_steps = math.ceil(position / order.global_batch_size)  # the next epoch begins with a new step
+            end = WindowStart(start.epoch + 1, 0, num_steps * order.global_batch_size)
         if end > self._starts[-1]:
             self._starts.append(end)
         if self._fetch and end.position < order.num_steps * order.global_batch_size:

@@ -87,4 +87,5 @@ def _split_evenly(pieces: Sequence[DataPiece], count: int) -> Iterator[tuple[int
 
 
 def _divide_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)
+    """Returns the quotient, rounded up. The dividends are too large for `math.ceil` of a float."""
+    return (dividend + divisor - 1) // divisor

@@ -274,5 +274,6 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
 def _select_part(table: pa.Table, part: PiecePart) -> pa.Table:
     """Returns the sequences of some rows of a piece. A row can have several."""
     row_starts = np.flatnonzero(np.diff(np.asarray(table["index"]), prepend=-1, append=-1))
-    start, stop = row_starts[[part.start, part.stop]]
+    start = row_starts[part.start]
+    stop = row_starts[part.stop]
     return table.slice(start, stop - start)
