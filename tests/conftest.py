@@ -1,6 +1,7 @@
 """Fixtures for all tests: a tiny model, datasets, and a shared Ray cluster."""
 
 import atexit
+import functools
 import gc
 import json
 import logging
@@ -117,6 +118,15 @@ def tiny_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def vision_model_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The tiny vision-language model of examples/vision."""
     return build_vision_model(tmp_path_factory.mktemp("vision") / "model")
+
+
+@pytest.fixture(scope="session")
+def published(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Returns the folder of a tiny model of tests/published.py by its name. Tests must not change the files."""
+    from tests.published import build_published
+
+    root = tmp_path_factory.mktemp("published")
+    return functools.cache(lambda name: build_published(name, root / name))
 
 
 @pytest.fixture(scope="module")

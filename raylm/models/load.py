@@ -264,8 +264,10 @@ def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]
 
 
 def get_head_dim(hf_config: "PreTrainedConfig") -> int | None:
-    """Returns the size of an attention head, or None if the configuration does not have it."""
+    """Returns the size of the largest attention head, or None if the configuration does not have it."""
     text_config = hf_config.get_text_config()
+    if "head_dim" in (text_config.per_layer_attributes or ()):  # Gemma 4
+        return max(layer.head_dim for layer in text_config.per_layer_config)
     head_dim = getattr(text_config, "head_dim", None)
     if head_dim is None and getattr(text_config, "num_attention_heads", None):
         head_dim = text_config.hidden_size // text_config.num_attention_heads
