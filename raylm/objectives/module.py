@@ -19,7 +19,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
 from raylm.models.attention.packed import WITH_PREFIXES, build_packed_arguments, register_segments
 from raylm.models.attention.state_space import find_mixers, set_seq_lengths, split_mixers
-from raylm.models.experts import autocast_experts
+from raylm.models.experts.products import use_grouped_products
 from raylm.models.flops import count_step_flops, list_matrices
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
 from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
@@ -72,7 +72,7 @@ class LossModule(nn.Module):
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))
         self._mixers = split_mixers(unwrap_model(model))
-        autocast_experts(model)
+        use_grouped_products(model)
 
     def forward(self, batch: PackedBatch) -> Tensor:
         """Returns the sums of the objective over the batch (Objective), or the result of the function that

@@ -22,6 +22,7 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
+from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 
 T = TypeVar("T")
@@ -97,7 +98,7 @@ def trace_micro_batch(
     if module.shares_prompts:
         batch = _build_meta_group(tokens, group_size, loss_tokens)
     try:
-        with _MetaOperatorMode(loss_tokens, dtype), live:
+        with autocast(precision, CPU), _MetaOperatorMode(loss_tokens, dtype), live:
             hidden = module.compute_hidden_states(model, batch)
             activations = live.now
             forward_peak = live.peak
@@ -188,7 +189,7 @@ class _MetaOperatorMode(TorchFunctionMode):
             return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
         if func is torch._grouped_mm:
             # It does not support fp32 on meta tensors. The product with one expert has the same shape.
-            return torch.matmul(self._autocast(args[0]), self._autocast(args[1])[0])
+            return torch.matmul(args[0], args[1][0])
         if func in _PRODUCTS and self._dtype != torch.float32:
             args = tuple(self._autocast(value) for value in args)
         if func is torch.nn.functional.scaled_dot_product_attention:

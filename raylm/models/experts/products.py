@@ -1,0 +1,113 @@
+"""The forward pass of the experts of a layer: tokens are sorted by expert, and multiplied in grouped products.
+
+transformers stores each matrix of all experts as one parameter, and has the same forward pass. It is replaced because
+it ignores autocast, so that trained experts would be multiplied in fp32, and because it does not support adapters.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+
+from raylm.utils.dtypes import DTYPES
+
+_IMPLEMENTATION = "raylm_grouped_mm"
+_ALIGNMENT = 8
+"""The kernel of grouped products needs rows that are multiples of 16 bytes, which are 8 elements in bf16."""
+
+Update = Callable[[Tensor, Tensor], Tensor]
+"""Function from the arguments `rows` and `ends` of `multiply_grouped` to what an adapter adds to the product."""
+
+
+def find_experts(model: nn.Module) -> dict[str, nn.Module]:
+    """Returns the modules that hold the experts of a layer, by name. Omits those that do not have the interface of
+    transformers for experts, such as Llama 4's."""
+    return {name: module for name, module in model.named_modules() if hasattr(module, "is_concatenated")}
+
+
+def get_matrix_names(experts: nn.Module) -> tuple[str, str]:
+    """Returns the names of the two parameters with the matrices of experts, in the order of their use."""
+    return "gate_up_proj" if experts.has_gate else "up_proj", "down_proj"
+
+
+def use_grouped_products(model: nn.Module) -> None:
+    """Replaces the forward pass of a model's experts by that of this module. Changes nothing for other models."""
+    layers = find_experts(model).values()
+    if not layers or any(experts.down_proj.dtype not in DTYPES.values() for experts in layers):
+        return  # the experts of quantized files have their own kernels
+    from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
+
+    ALL_EXPERTS_FUNCTIONS.register(_IMPLEMENTATION, _compute_experts)
+    for experts in layers:
+        experts.config._experts_implementation = _IMPLEMENTATION
+
+
+def multiply_grouped(rows: Tensor, matrices: Tensor, ends: Tensor) -> Tensor:
+    """Multiplies each group of rows by its own matrix. Returns (rows, out_features) in the data type of `rows`.
+
+    rows: (rows, in_features), sorted by group.
+    matrices: (groups, in_features, out_features), in any floating-point type.
+    ends: (groups,) int32. For each group, the number of its rows and those of all earlier groups.
+    """
+    # It has no public form, and chooses between PyTorch's kernel and a loop for older GPUs and for torch.compile.
+    from transformers.integrations.moe import _grouped_mm
+
+    _, in_features, out_features = matrices.shape
+    matrices = matrices.to(rows.dtype)
+    in_padding = -in_features % _ALIGNMENT
+    out_padding = -out_features % _ALIGNMENT
+    if not in_padding and not out_padding:
+        return cast(Tensor, _grouped_mm(rows, matrices, ends))
+    rows = nn.functional.pad(rows, (0, in_padding))
+    matrices = nn.functional.pad(matrices, (0, out_padding, 0, in_padding))
+    return cast(Tensor, _grouped_mm(rows, matrices, ends))[:, :out_features]
+
+
+def _compute_experts(
+    experts: nn.Module,
+    hidden_states: Tensor,
+    top_k_index: Tensor,
+    top_k_weights: Tensor,
+    updates: Mapping[str, Update] | None = None,
+) -> Tensor:
+    """Returns for each token the weighted sum of the outputs of its experts.
+
+    hidden_states, result: (tokens, hidden_size).
+    top_k_index, top_k_weights: (tokens, experts per token).
+    updates: of adapters, by the name of the parameter.
+    """
+    device = hidden_states.device
+    expert_ids, order = top_k_index.flatten().sort(stable=True)
+    all_ids = torch.arange(experts.num_experts, device=device)
+    ends = torch.searchsorted(expert_ids, all_ids, right=True, out_int32=True)
+
+    def project(name: str, inputs: Tensor) -> Tensor:
+        product = _multiply_matrices(experts, name, inputs, ends)
+        if updates and name in updates:
+            product = product + updates[name](inputs, ends)
+        if experts.has_bias:  # it keeps its type, because its gradient is summed over tokens in it
+            product = (product + getattr(experts, f"{name}_bias")[expert_ids]).to(inputs.dtype)
+        return product
+
+    up_name, down_name = get_matrix_names(experts)
+    dtype = _get_product_dtype(hidden_states)
+    rows = project(up_name, hidden_states[order // top_k_index.shape[1]].to(dtype))
+    rows = experts._apply_gate(rows) if experts.has_gate else experts.act_fn(rows)
+    rows = project(down_name, rows.to(dtype))
+    by_token = rows[order.argsort()].unflatten(0, top_k_index.shape)
+    return (by_token * top_k_weights[..., None]).sum(1).to(hidden_states.dtype)
+
+
+def _multiply_matrices(experts: nn.Module, name: str, rows: Tensor, ends: Tensor) -> Tensor:
+    """Multiplies rows by the matrices in the parameter `name`. For the arguments, see `multiply_grouped`."""
+    matrices = getattr(experts, name)
+    return multiply_grouped(rows, matrices if experts.is_transposed else matrices.mT, ends)
+
+
+def _get_product_dtype(hidden_states: Tensor) -> torch.dtype:
+    """Returns the data type of autocast, if it is on. The meta device has no autocast, so plans use that of the CPU."""
+    device_type = "cpu" if hidden_states.is_meta else hidden_states.device.type
+    if torch.is_autocast_enabled(device_type):
+        return torch.get_autocast_dtype(device_type)
+    return hidden_states.dtype
