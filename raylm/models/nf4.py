@@ -1,26 +1,39 @@
 """Quantizes the base model for QLoRA: 4-bit NF4 with double quantization, by bitsandbytes.
 
 Source: arXiv:2305.14314, section 3. Each weight is one of 16 values, multiplied by the largest magnitude in its block
-of 64 weights. These magnitudes are stored with 8 bits each, so a weight needs 4.127 bits. Only the linear modules of
-decoder blocks are quantized.
+of 64 weights. These magnitudes are stored with 8 bits each, so a weight needs 4.127 bits. The linear modules of
+decoder blocks are quantized, and their experts (experts/quantized.py). Routers are not: they are small, and their
+errors would send tokens to other experts.
 
 Weights are quantized after the adapters were added, and one after the other when a strategy moves them to the device.
 So a device never has all weights of the files.
 """
 
+import logging
+import re
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
 
 from raylm.errors import ModelError
+from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
 from raylm.models.kernels import find_package_problem
 from raylm.models.structure import get_decoder_blocks
+from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
     from bitsandbytes.nn import Linear4bit
     from peft import PeftModel
     from transformers import PreTrainedModel
+
+logger = logging.getLogger(__name__)
+
+_ROUTER_NAMES = frozenset({"router", "gate"})
+_MAX_UNQUANTIZED_FRACTION = 0.1
+"""Fraction of the weights of the decoder blocks that may stay unquantized without a warning."""
+_NUM_REPORTED_WEIGHTS = 3
 
 
 def check_bitsandbytes() -> None:
@@ -36,12 +49,46 @@ def check_bitsandbytes() -> None:
 
 def check_quantizable(model: "PreTrainedModel") -> None:
     """Raises ModelError if the decoder blocks have no linear modules. The model needs no weights."""
-    if not any(type(module) is nn.Linear for module in get_decoder_blocks(model).modules()):
+    if not find_quantizable_linears(get_decoder_blocks(model)):
         raise ModelError(
             model.name_or_path or type(model).__name__,
             "has no linear modules in its decoder blocks, so there is nothing to quantize.",
             "Set training.method=lora.",
         )
+
+
+def report_unquantized_weights(model: "PreTrainedModel") -> None:
+    """Logs the weights that QLoRA does not quantize. Warns if they are a large part of the decoder blocks, for example
+    experts of an unknown kind. The model needs no weights, and has no adapters."""
+    blocks = get_decoder_blocks(model)
+    quantized = {linear.weight for linear in find_quantizable_linears(blocks).values()}
+    quantized.update(getattr(experts, name) for experts, name in list_expert_matrices(blocks))
+    sizes: Counter[str] = Counter()
+    for name, weight in model.named_parameters():
+        if weight not in quantized:
+            sizes[re.sub(r"\.\d+\.", ".*.", name)] += weight.numel()
+    largest = sizes.most_common(_NUM_REPORTED_WEIGHTS)
+    num_quantized = sum(weight.numel() for weight in quantized)
+    unquantized_fraction = 1 - num_quantized / sum(weight.numel() for weight in blocks.parameters())
+    logger.log(
+        logging.WARNING if unquantized_fraction > _MAX_UNQUANTIZED_FRACTION else logging.INFO,
+        "QLoRA quantizes %.1f %% of the decoder blocks. %s parameters of the model stay unquantized (%s GiB in 16 "
+        "bits). The largest: %s",
+        100 * (1 - unquantized_fraction),
+        f"{sizes.total():,}",
+        format_gib(sizes.total() * torch.bfloat16.itemsize),
+        ", ".join(f"{name} ({size:,})" for name, size in largest),
+    )
+
+
+def find_quantizable_linears(blocks: nn.Module) -> dict[str, nn.Linear]:
+    """Returns the linear modules of decoder blocks that QLoRA quantizes if they are frozen, by name."""
+    routers = _ROUTER_NAMES if list_expert_matrices(blocks) else frozenset()
+    return {
+        name: module
+        for name, module in blocks.named_modules()
+        if type(module) is nn.Linear and routers.isdisjoint(name.split("."))
+    }
 
 
 def replace_with_nf4_linears(
@@ -64,8 +111,8 @@ def replace_with_nf4_linears(
             linear.support_avx512bf16_for_cpu = False
             linear.register_forward_pre_hook(_autocast_input)
         return
-    for name, module in list(blocks.named_modules()):
-        if type(module) is nn.Linear and not module.weight.requires_grad:
+    for name, module in find_quantizable_linears(blocks).items():
+        if not module.weight.requires_grad:
             parent, _, attribute = name.rpartition(".")
             layer = blocks.get_submodule(parent)
             if new_norms and getattr(layer, "lora_magnitude_vector", None):
@@ -98,9 +145,12 @@ def _autocast_input(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> t
 
 
 def quantize_weights(part: nn.Module, device: torch.device) -> None:
-    """Moves the weights of `replace_with_nf4_linears` to `device` and quantizes them there, one after the other."""
+    """Moves the weights of `replace_with_nf4_linears` and `replace_with_nf4_experts` to `device` and quantizes them
+    there, one after the other."""
     for module in part.modules():
-        if hasattr(module, "quant_state") and module.quant_state is None:
+        if isinstance(module, Nf4Matrices):
+            module.quantize(device)
+        elif hasattr(module, "quant_state") and module.quant_state is None:
             module.weight.data = module.weight.data.to(device, torch.float32)
             module.weight = module.weight.to(device)  # bitsandbytes quantizes in this method
 
@@ -117,6 +167,16 @@ def store_scales_as_parameters(part: nn.Module) -> None:
 
 def _use_gathered_scales(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> None:
     module.quant_state.absmax = module.scales.flatten()
+
+
+def count_original_elements(model: nn.Module) -> dict[nn.Parameter, int]:
+    """Returns for each parameter of an unsharded model the number of its elements before quantization: 0 for scales."""
+    sizes = {parameter: count_elements(parameter) for parameter in model.parameters()}
+    for module in model.modules():
+        if isinstance(module, Nf4Matrices) and module.scales is not None:
+            sizes[module.weight] = module.shape.numel()
+            sizes[module.scales] = 0
+    return sizes
 
 
 def count_elements(parameter: torch.Tensor) -> int:

@@ -16,9 +16,11 @@ from raylm.config.objective import (
     SimpoSettings,
 )
 from raylm.config.train import TrainConfig
+from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
+from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.base import Objective
 from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.dpo import make_pair_objective
@@ -26,6 +28,7 @@ from raylm.objectives.kto import KtoObjective
 from raylm.objectives.module import LossModule
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.reward_model import RewardModelObjective
+from raylm.objectives.roles import make_policy_use
 from raylm.objectives.sft import CustomLoss, SftObjective
 from raylm.utils.dtypes import DTYPES
 
@@ -68,6 +71,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
     if config.method.quantized:
         is_new_adapter = config.lora_or_default.adapter is None
         replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new_adapter)
+        replace_with_nf4_experts(get_decoder_blocks(model), make_policy_use(config).kept_rows)
     module = LossModule(model, make_objective(config), neftune_alpha=config.loss.neftune_alpha)
     if not (config.shards_weights or config.parks_blocks(precision)):
         quantize_weights(model, device)

@@ -18,9 +18,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.data.schema import IGNORE_INDEX
+from raylm.models.experts.quantized import Nf4Matrices
 from raylm.models.prepare import find_dropout_rates
 from raylm.models.structure import get_decoder_blocks, get_output_layer, unwrap_model
 from raylm.objectives.base import compute_sequence_log_probs
@@ -169,6 +171,8 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
             for layer in get_decoder_blocks(model)[-1].modules():
                 if hasattr(layer, "quant_state"):
                     override(layer, "forward", partial(_multiply_dequantized, layer))
+                elif isinstance(layer, Nf4Matrices):
+                    override(layer, "forward", partial(_multiply_each_expert, layer))
         if path.perturbs:
             stack.enter_context(model.get_input_embeddings().register_forward_hook(partial(_perturb, epsilon)))
         is_sft = type(module.objective) is SftObjective
@@ -207,6 +211,16 @@ def _multiply_dequantized(layer: "Linear4bit", inputs: Tensor) -> Tensor:
     weight = dequantize_4bit(layer.weight.data, layer.quant_state).to(inputs.dtype)
     bias = None if layer.bias is None else layer.bias.to(inputs.dtype)
     return functional.linear(inputs, weight, bias).to(inputs.dtype)
+
+
+def _multiply_each_expert(matrices: Nf4Matrices, rows: Tensor, ends: Tensor) -> Tensor:
+    """Each product is checkpointed, because the dequantized experts of one layer can need more memory than a step."""
+
+    def multiply(inputs: Tensor, index: int) -> Tensor:
+        return functional.linear(inputs, matrices.dequantize(slice(index, index + 1), inputs.dtype)[0])
+
+    groups = enumerate(rows.tensor_split(ends[:-1].tolist()))
+    return torch.cat([checkpoint(multiply, group, index, use_reentrant=False) for index, group in groups if len(group)])
 
 
 def _perturb(epsilon: float, embedding: nn.Module, inputs: tuple[Tensor, ...], embedded: Tensor) -> Tensor:

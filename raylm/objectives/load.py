@@ -100,7 +100,14 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTra
     """Returns the transformers model in the data type of its files: on `device`, or memory-mapped on the CPU if
     `use.kept_rows` is set. Raises ModelError."""
     if use.kept_rows:
-        return load_for_sharding(use.config, device, precision=precision, scores=use.scores, rows=use.kept_rows)
+        return load_for_sharding(
+            use.config,
+            device,
+            precision=precision,
+            scores=use.scores,
+            rows=use.kept_rows,
+            experts_folder=use.experts_folder,
+        )
     return load_model(use.config, device, precision=precision, scores=use.scores, dtype=read_stored_dtype(use.config))
 
 

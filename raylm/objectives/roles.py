@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -53,6 +54,8 @@ class ModelUse:
     """Whether sequences have common prompts, which are computed once if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
     """For weights that are sharded, quantized or parked after loading: see `rows` of `load_for_sharding`."""
+    experts_folder: Path | None = None
+    """With `kept_rows`: see `load_for_sharding`."""
 
 
 def make_policy_use(config: TrainConfig) -> ModelUse:

@@ -19,7 +19,7 @@ from raylm.data.sources.feedback import is_recorded
 from raylm.data.sources.records import format_timestamp
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
+from raylm.runs.checkpoints.layout import CONTENT, EXPERTS, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
 from raylm.utils.urls import hide_secrets
 
@@ -93,6 +93,8 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
     model = Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
     fingerprint[CONTENT] = fingerprint_content(model)
+    if quantizes_experts(config):
+        fingerprint[EXPERTS] = "nf4"
     if not config.data.train:
         fingerprint[SESSION] = True
     fingerprint[_DATE] = config.data.date.isoformat()
@@ -112,6 +114,15 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
+
+
+def quantizes_experts(config: TrainConfig) -> bool:
+    """Returns whether a run has QLoRA and a model with experts. Imports PyTorch only for QLoRA."""
+    if not config.method.quantized:
+        return False
+    from raylm.training.method_checks import count_quantized_expert_weights
+
+    return count_quantized_expert_weights(config) > 0
 
 
 def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
@@ -143,5 +154,6 @@ def _pin_until(source: SourceConfig, until: datetime) -> SourceConfig:
 
 
 def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
-    """Raises CheckpointError if a checkpoint was made with other settings or another base model."""
-    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))
+    """Raises CheckpointError if a checkpoint was made with other settings or another base model. For exports, which
+    never use quantized experts."""
+    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config), ignored=[EXPERTS])

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
-from raylm.models.nf4 import check_bitsandbytes, check_quantizable
+from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
 from raylm.utils.formatting import format_gib
@@ -45,11 +46,21 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
         if method.quantized:
             check_quantizable(model)
+            report_unquantized_weights(model)
     if has_patterns or (method.adapter and config.lora_or_default.adapter):
         model = prepare_model(model, config)
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
+
+
+def count_quantized_expert_weights(config: TrainConfig) -> int:
+    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
+    ModelError."""
+    if not config.method.quantized:
+        return 0
+    model = build_meta_model(config.model)
+    return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
 
 
 def warn_about_lisa_with_deepspeed(config: TrainConfig) -> None:

@@ -3,6 +3,7 @@
 Run by `make test-gpu`. These tests have never run on a GPU.
 """
 
+from collections.abc import Callable
 from itertools import product
 from pathlib import Path
 
@@ -58,6 +59,13 @@ def test_methods(method: str, precision: str, tmp_path: Path) -> None:
     if method == "qlora":
         pytest.importorskip("bitsandbytes")
     _assert_same_losses(tmp_path, METHODS[method], [], Rows(), precision)
+
+
+@pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
+def test_quantized_experts(precision: str, published: Callable[[str], Path], tmp_path: Path) -> None:
+    pytest.importorskip("bitsandbytes")
+    run = [*METHODS["qlora"], f"model.path={published('qwen3_moe')}"]
+    _assert_same_losses(tmp_path, run, [], Rows(), precision)
 
 
 @pytest.mark.parametrize(

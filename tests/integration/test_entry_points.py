@@ -29,6 +29,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.run import TrainResult
 from raylm.utils.urls import hide_folders
 from tests import in_driver
+from tests.published import build_published
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
 
@@ -94,6 +95,7 @@ CONFIGURATIONS = {
         session_refusal="objective.name=distill: cannot be used",
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
+    "qlora_experts": Configuration("answers", {"model.path": "FOLDER/experts", "training.method": "qlora"}),
 }
 WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
 """Divides each file of 12 rows into at least two windows."""
@@ -179,6 +181,7 @@ def find_case(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) 
     folder = tmp_path_factory.mktemp("entry-points")
     build_tiny_model(folder / "model", hidden_size=128)  # vLLM supports no smaller heads on CPUs
     build_tiny_model(folder / "teacher")
+    build_published("qwen3_moe", folder / "experts")
     (folder / "vision").symlink_to(vision_model_dir)
     (folder / "user.py").write_text(USER_CODE)
     write_data(folder, 12).rename(folder / "images.jsonl")

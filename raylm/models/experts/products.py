@@ -91,7 +91,7 @@ def _compute_experts(
         return product
 
     up_name, down_name = get_matrix_names(experts)
-    dtype = _get_product_dtype(hidden_states)
+    dtype = get_product_dtype(hidden_states)
     rows = project(up_name, hidden_states[order // top_k_index.shape[1]].to(dtype))
     rows = experts._apply_gate(rows) if experts.has_gate else experts.act_fn(rows)
     rows = project(down_name, rows.to(dtype))
@@ -102,10 +102,12 @@ def _compute_experts(
 def _multiply_matrices(experts: nn.Module, name: str, rows: Tensor, ends: Tensor) -> Tensor:
     """Multiplies rows by the matrices in the parameter `name`. For the arguments, see `multiply_grouped`."""
     matrices = getattr(experts, name)
+    if isinstance(matrices, nn.Module):  # in 4 bits (quantized.py)
+        return cast(Tensor, matrices(rows, ends))
     return multiply_grouped(rows, matrices if experts.is_transposed else matrices.mT, ends)
 
 
-def _get_product_dtype(hidden_states: Tensor) -> torch.dtype:
+def get_product_dtype(hidden_states: Tensor) -> torch.dtype:
     """Returns the data type of autocast, if it is on. The meta device has no autocast, so plans use that of the CPU."""
     device_type = "cpu" if hidden_states.is_meta else hidden_states.device.type
     if torch.is_autocast_enabled(device_type):

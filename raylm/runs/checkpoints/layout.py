@@ -44,6 +44,8 @@ TOKENS = "data (its tokens)"
 WINDOWS = "data (its windows)"
 SESSION = "session"
 """Key in the fingerprint of `raylm.Session`."""
+EXPERTS = "model (its experts)"
+"""Key in the fingerprint of QLoRA on a model with experts. Earlier versions did not quantize them, and lack it."""
 _DATA_ORDER = (
     "data.max_seq_len",
     "data.packing",
@@ -266,6 +268,14 @@ def check_fingerprint(
     """
     before = flatten(earlier.fingerprint)
     now = flatten(fingerprint)
+    if EXPERTS in now.keys() - before.keys() - set(ignored) and before.get("training.method") == "qlora":
+        raise CheckpointError(
+            str(path),
+            f"was made by an earlier raylm ({earlier.version}), whose QLoRA did not quantize experts. The run would "
+            "continue on other weights.",
+            "Continue with that version. Or export the run with `raylm export RUN`, and train with "
+            "lora.adapter=RUN/adapter in a new run.dir.",
+        )
     defaults = {
         setting.key: setting.default or "null" for setting in iter_settings(TrainConfig) if setting.type != "section"
     }

@@ -13,6 +13,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
+from raylm.models.nf4 import count_original_elements
 from raylm.training.checks import check_device
 from raylm.training.planning.checkpointing import MemoryLimits, choose_checkpointing
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
@@ -177,7 +178,7 @@ def plan_training(
         workers=workers,
         device=device.type,
         precision=precision,
-        parameters=sum(p.numel() for p in module.parameters()),
+        parameters=sum(count_original_elements(module).values()),
         trainable_parameters=trainable,
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),

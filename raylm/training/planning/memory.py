@@ -18,8 +18,10 @@ from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
+from raylm.models.experts.quantized import Nf4Matrices
 from raylm.models.export.shards import choose_shard_bytes
 from raylm.models.load import build_meta_model
+from raylm.models.nf4 import count_original_elements, find_quantizable_linears
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
@@ -311,8 +313,7 @@ def _estimate_loading_bytes(
         return rank_bytes + max(_count_bytes([parameter]) for parameter in module.parameters())
     quantizing = 0
     if config.method.quantized:
-        largest = max(parameter.numel() for block in blocks for parameter in block.parameters()) * FP32
-        quantizing = largest if on_gpu else round(largest * QUANTIZING_ON_CPU)
+        quantizing = max(_estimate_quantizing_bytes(config, block, on_gpu=on_gpu) for block in blocks)
     if config.strategy != "fsdp":
         return full_bytes + quantizing
     # FSDP loads the parts outside of the blocks, then one block at a time, mostly in bf16.
@@ -320,6 +321,15 @@ def _estimate_loading_bytes(
     outside_bytes = _count_bytes((p for p in module.parameters() if id(p) not in inside), FP32 // 2)
     block_bytes = max(_count_bytes(block.parameters(), FP32 // 2) for block in blocks)
     return max(outside_bytes + outside_bytes // shards, rank_bytes + (quantizing or block_bytes))
+
+
+def _estimate_quantizing_bytes(config: TrainConfig, block: nn.Module, *, on_gpu: bool) -> int:
+    """Returns the memory for quantizing a block, one linear module or expert at a time. FSDP shards it afterwards."""
+    stacks = [part for part in block.modules() if isinstance(part, Nf4Matrices)]
+    sizes = [linear.weight.numel() for linear in find_quantizable_linears(block).values()]
+    largest = max([0, *sizes, *(stack.shape[1:].numel() for stack in stacks)]) * FP32
+    unsharded = sum(_count_bytes(stack.parameters()) for stack in stacks) if config.shards_weights else 0
+    return unsharded + (largest if on_gpu else round(largest * QUANTIZING_ON_CPU))
 
 
 @cache
@@ -391,8 +401,9 @@ def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:
 
     adapters = (part for part in module.modules() if isinstance(part, BaseTunerLayer))
     adapted = {weight for part in adapters for weight in part.get_base_layer().parameters()}
-    total = sum(parameter.numel() for parameter in module.parameters()) * (FP32 if config.export.dtype == "fp32" else 2)
-    largest = max(w.numel() * (4 if w in adapted else 1 + w.requires_grad) for w in module.parameters())
+    sizes = count_original_elements(module)
+    total = sum(sizes.values()) * (FP32 if config.export.dtype == "fp32" else 2)
+    largest = max(size * (4 if weight in adapted else 1 + weight.requires_grad) for weight, size in sizes.items())
     return 2 * choose_shard_bytes(total) + FP32 * largest
 
 
@@ -408,7 +419,7 @@ def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
 
 
 def _count_nf4_savings(blocks: Iterable[nn.Module]) -> int:
-    linear = [part.weight for block in blocks for part in block.modules() if isinstance(part, nn.Linear)]
+    linear = [part.weight for block in blocks for part in find_quantizable_linears(block).values()]
     return round(sum(weight.numel() * (weight.itemsize - NF4) for weight in linear if not weight.requires_grad))
 
 

@@ -14,6 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
 from raylm.models.load import get_head_dim
+from raylm.models.nf4 import count_original_elements
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule
@@ -40,7 +41,7 @@ from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.loop import run_loop
-from raylm.training.worker.memory import resolve_checkpointing
+from raylm.training.worker.memory import choose_experts_folder, resolve_checkpointing
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
@@ -148,7 +149,8 @@ def run_worker(
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
-    config = resolve_checkpointing(config, device, precision, share or NodeShare(), rank=rank, world_size=world_size)
+    share = share or NodeShare()
+    config = resolve_checkpointing(config, device, precision, share, rank=rank, world_size=world_size)
     job = replace(job, config=config)
 
     def place_model(model: "PreTrainedModel") -> Strategy:
@@ -164,7 +166,9 @@ def run_worker(
             world_size=world_size,
         )
 
-    strategy = load_checked(make_policy_use(config), device, precision, place_model)
+    experts_folder = choose_experts_folder(job, device, share, rank=rank, world_size=world_size)
+    use = replace(make_policy_use(config), experts_folder=experts_folder)
+    strategy = load_checked(use, device, precision, place_model)
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
@@ -210,7 +214,7 @@ def run_worker(
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
-    total = sum(parameter.numel() for parameter in module.parameters())
+    total = sum(count_original_elements(module).values())
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
     events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)

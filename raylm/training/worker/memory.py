@@ -1,4 +1,5 @@
-"""Measures the memory that the ranks may use, and resolves `training.gradient_checkpointing=auto` for all of them.
+"""Measures the memory that the ranks may use, and decides what depends on it: `training.gradient_checkpointing=auto`,
+and where the experts of QLoRA wait until they are quantized.
 
 Workers decide, because the driver may have no GPU, and because a restart can bring other nodes or another number of
 workers. Rank 0 plans for the smallest GPU and the fullest node.
@@ -18,8 +19,11 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
-from raylm.training.job import NodeShare
+from raylm.models.load import read_stored_dtype
+from raylm.training.job import NodeShare, WorkerJob
+from raylm.training.method_checks import count_quantized_expert_weights
 from raylm.training.planning.checkpointing import CheckpointingChoice, MemoryLimits, choose_checkpointing
+from raylm.utils.formatting import format_gib
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +31,8 @@ _CGROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory
 """Files with the memory limit of a container, in versions 2 and 1 of cgroups."""
 _HOST_SHARE_WITH_ENGINES = 0.5
 """Engines, reward models and the copy of the reference weights get their host memory later."""
+_HOST_SHARE_OF_EXPERTS = 0.8
+"""Fraction of a rank's host memory that experts may take before they are quantized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +59,7 @@ def resolve_checkpointing(
     """
     if config.training.gradient_checkpointing != "auto":
         return config
-    ranks = [measure_rank_memory(device, share)] * world_size
-    if world_size > 1:
-        dist.all_gather_object(ranks, ranks[rank])
+    ranks = _measure_all_ranks(device, share, world_size)
     choices: list[CheckpointingChoice | None] = [None]
     if rank == 0:
         limits = find_limits(ranks, has_engines=config.rollout is not None)
@@ -64,6 +68,39 @@ def resolve_checkpointing(
         dist.broadcast_object_list(choices, src=0, device=device)
     assert choices[0] is not None
     return config.replace_checkpointing(choices[0].setting)
+
+
+def choose_experts_folder(
+    job: WorkerJob, device: torch.device, share: NodeShare, *, rank: int, world_size: int
+) -> Path | None:
+    """Returns the run directory if the experts of QLoRA do not fit into host memory before they are quantized, else
+    None. They need four times the memory then. All ranks must call it before they load the model."""
+    config = job.config
+    if config.shards_weights:  # a rank copies only its own experts
+        return None
+    num_weights = count_quantized_expert_weights(config)
+    if not num_weights:
+        return None
+    num_bytes = num_weights * read_stored_dtype(config.model).itemsize
+    limits = find_limits(_measure_all_ranks(device, share, world_size), has_engines=False)
+    if num_bytes <= _HOST_SHARE_OF_EXPERTS * limits.host:
+        return None
+    if rank == 0:
+        logger.info(
+            "The experts need %s GiB before they are quantized, and a rank has %s GiB of host memory. If the model's "
+            "files store them separately, each rank needs that much disk space in %s while it loads.",
+            format_gib(num_bytes),
+            format_gib(limits.host),
+            job.run.path,
+        )
+    return job.run.path
+
+
+def _measure_all_ranks(device: torch.device, share: NodeShare, world_size: int) -> list[RankMemory]:
+    ranks = [measure_rank_memory(device, share)] * world_size
+    if world_size > 1:
+        dist.all_gather_object(ranks, ranks[0])
+    return ranks
 
 
 def measure_rank_memory(device: torch.device, share: NodeShare) -> RankMemory:

@@ -1,0 +1,205 @@
+"""Runs of QLoRA on a model with experts: strategies, objectives, exports, earlier runs, and plans."""
+
+import json
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig, Qwen3MoeConfig
+
+from raylm.config.train import TrainConfig
+from raylm.errors import CheckpointError, ModelError
+from raylm.models.experts import quantized
+from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.checkpoints.layout import EXPERTS, META_FILE, find_checkpoint
+from raylm.runs.metrics import read_events
+from raylm.runs.run_dir import RunDir
+from raylm.training.datasets import make_reference_caches
+from raylm.training.fingerprint import check_checkpoint, compute_settings_fingerprint
+from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.meta_module import build_meta_module
+from raylm.training.resume import ResumePoint
+from raylm.training.worker.memory import RankMemory
+from raylm.weights.merge import run_merge
+from tests.gradient_faults import AGREE, record_messages, scale_gradient
+from tests.published import build_published, compare_with_base, read_tensors
+from tests.ranks import Ranks, train_rank
+from tests.training.planning.test_checkpointing import GIB, save_without_weights
+from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
+
+pytestmark = pytest.mark.integration
+
+QLORA = ("training.method=qlora", "lora.rank=4", "training.max_steps=2", "optimizer.learning_rate=1e-3")
+SLOW = pytest.mark.slow
+
+
+@pytest.fixture
+def model(published: Callable[[str], Path]) -> Path:
+    return published("qwen3_moe")
+
+
+def read_curve(lines: list[dict[str, Any]]) -> np.ndarray:
+    return np.array([(line["train/loss"], line["train/grad_norm"]) for line in lines if "train/loss" in line])
+
+
+@pytest.mark.parametrize(
+    ("world_size", "num_experts", "settings"),
+    [
+        (2, 8, ["training.strategy=ddp"]),
+        (2, 5, ["training.strategy=fsdp", "training.gradient_checkpointing=true", "training.check_gradients=true"]),
+        pytest.param(3, 2, ["training.strategy=fsdp"], marks=SLOW),
+    ],
+    ids=["ddp", "fsdp", "a rank without experts"],
+)
+def test_ranks_take_the_steps_of_one_process(
+    pool: Ranks, tmp_path: Path, world_size: int, num_experts: int, settings: list[str]
+) -> None:
+    """In each step, a rank has an empty micro-batch."""
+    model = build_published("qwen3_moe", tmp_path / "model", num_experts=num_experts)
+    common = [*QLORA, f"training.global_batch_size={world_size + 1}"]
+    expected = run_in_process(make_config(model, tmp_path / "one", *common), Rows())
+    config = make_config(model, tmp_path / "ranks", *common, *settings, f"cluster.num_workers=[1,{world_size}]")
+    lines = pool.run(world_size, train_rank, config, Rows())[0]
+    np.testing.assert_allclose(read_curve(lines), read_curve(expected), rtol=1e-5)
+    states = [read_checkpoint(find_checkpoint(tmp_path / name / "checkpoints", 2)) for name in ("ranks", "one")]
+    torch.testing.assert_close(*states, rtol=1e-5, atol=1e-5)
+    counts = [[event.get("parameters") for event in read_events(tmp_path / name)] for name in ("ranks", "one")]
+    assert set(counts[0]) == set(counts[1])
+
+
+def test_the_reference_of_dpo_is_the_quantized_base(model: Path, tmp_path: Path) -> None:
+    curve = read_curve(run_in_process(make_config(model, tmp_path, *QLORA, "objective.name=dpo"), PairRows()))
+    assert curve[0, 0] == pytest.approx(np.log(2), abs=1e-5) != curve[1, 0]
+
+
+@SLOW
+@pytest.mark.parametrize("setting", ["objective.name=reward", "training.precision=bf16"])
+def test_other_runs_have_finite_gradients(model: Path, tmp_path: Path, setting: str) -> None:
+    rows = PairRows() if "objective" in setting else Rows()
+    curve = read_curve(run_in_process(make_config(model, tmp_path, *QLORA, setting), rows))
+    assert curve.shape == (2, 2)
+    assert np.isfinite(curve).all()
+    assert curve.all()
+
+
+def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = make_config(model, tmp_path, *QLORA, "training.check_gradients=true")
+    with record_messages() as messages:
+        run_in_process(config, Rows(), stop_after=0)
+    assert [message.startswith(AGREE) for message in messages] == [True]
+    forward = quantized.Nf4Matrices.forward
+    monkeypatch.setattr(quantized.Nf4Matrices, "forward", lambda *call: scale_gradient(forward(*call), 3))
+    with pytest.raises(ModelError, match=r"^training.method=qlora: the gradient of"):
+        run_in_process(config, Rows(), stop_after=0)
+
+
+def test_exports_have_the_original_experts_also_if_the_base_was_quantized(model: Path, tmp_path: Path) -> None:
+    """bitsandbytes quantizes only the linear modules of a base, so both runs quantize the experts themselves."""
+    options = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+    AutoModelForCausalLM.from_pretrained(model, quantization_config=options).save_pretrained(tmp_path / "base")
+    load_tokenizer(str(model)).save_pretrained(tmp_path / "base")
+    curves = []
+    for name, base in (("original", model), ("stored", tmp_path / "base")):
+        config = make_config(base, tmp_path / name, *QLORA, "export.enabled=true", "export.dtype=bf16")
+        curves.append(read_curve(run_in_process(config, Rows())))
+    np.testing.assert_allclose(*curves, rtol=2e-3)
+    run_merge(tmp_path / "stored/adapter", tmp_path / "merged", str(model))
+    stored = read_tensors(model)
+    for folder in (tmp_path / "original/export", tmp_path / "merged"):
+        written = read_tensors(folder)
+        assert all(torch.equal(written[key].float(), stored[key].float()) for key in stored if ".experts." in key)
+    assert not compare_with_base(model, tmp_path / "original/export", trained=r"self_attn\.._proj")
+    assert load_file(tmp_path / "stored/adapter/adapter_model.safetensors")
+
+
+def test_a_run_with_unquantized_experts_is_exported_but_not_resumed(
+    model: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    config = make_config(model, tmp_path, *QLORA, "training.max_steps=1")
+    run_in_process(config, Rows())
+    run = RunDir(tmp_path)
+    checkpoint = find_checkpoint(run.checkpoints, 1)
+    ResumePoint(checkpoint).check(run, compute_settings_fingerprint(config))
+    meta = json.loads((checkpoint / META_FILE).read_text())
+    del meta["fingerprint"][EXPERTS]
+    (checkpoint / META_FILE).write_text(json.dumps(meta))
+    with pytest.raises(CheckpointError, match=r"did not quantize experts.*lora.adapter=RUN/adapter"):
+        ResumePoint(checkpoint).check(run, compute_settings_fingerprint(config))
+    check_checkpoint(checkpoint, config)
+    assert EXPERTS not in compute_settings_fingerprint(make_config(tiny_model_dir, tmp_path, *QLORA))
+
+
+def test_reference_log_probs_of_unquantized_experts_are_not_reused(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(model, tmp_path, *QLORA, "objective.name=dpo")
+    caches = make_reference_caches(config, RunDir(tmp_path))
+    assert make_reference_caches(config, RunDir(tmp_path)) == caches
+    monkeypatch.setattr("raylm.training.datasets.quantizes_experts", lambda _: False)
+    assert make_reference_caches(config, RunDir(tmp_path)) != caches
+
+
+def test_experts_wait_in_files_if_the_host_lacks_memory(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The experts have 384 KiB."""
+    from_file = torch.from_file
+    files = []
+    monkeypatch.setattr(torch, "from_file", lambda name, **options: files.append(name) or from_file(name, **options))
+    curves = []
+    for name, kib in (("memory", 500), ("files", 450)):
+        memory = RankMemory("node", None, 1024 * kib, 1024 * kib)
+        monkeypatch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_, memory=memory: memory)
+        config = make_config(model, tmp_path / name, *QLORA, "training.gradient_checkpointing=false")
+        with caplog.at_level(logging.INFO, "raylm"):
+            curves.append(read_curve(run_in_process(config, Rows())))
+    assert {Path(file).parent.name for file in files} == {"files"}
+    assert caplog.text.count("each rank needs that much disk space") == 1
+    np.testing.assert_array_equal(*curves)
+
+
+def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
+    module, _ = build_meta_module(config, precision)
+    sizes = {"tokens": tokens, "loss_tokens": tokens, "sequences": 1, "limit_bytes": 0}
+    [memory] = estimate_memory_by_strategy(module, config, precision=precision, on_gpu=True, alternatives=(), **sizes)
+    return memory
+
+
+@pytest.mark.parametrize("experts_per_part", [16, 2])
+def test_planned_bytes_are_those_of_a_pass(
+    experts_per_part: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With all 16 experts in one part, their dequantized copy is most of the peak."""
+    monkeypatch.setattr(quantized, "MAX_DEQUANTIZED_ELEMENTS", experts_per_part * 2 * 512 * 64)
+    model = build_published("qwen3_moe", tmp_path / "model", num_experts=16, moe_intermediate_size=512)
+    config = make_config(
+        model, tmp_path, *QLORA, "training.global_batch_size=1", "training.gradient_checkpointing=true"
+    )
+    module = load_module(config, CPU, "fp32").train()
+    rows = Rows()
+    batch = rows.batch([int(rows.lengths.argmax())])
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profiler:
+        module(batch)[0].backward()
+    events = sorted(profiler.profiler.kineto_results.events(), key=lambda event: event.start_ns())
+    highest = np.cumsum([event.nbytes() for event in events if event.name() == "[memory]"]).max()
+    memory = plan(config, "fp32", int(rows.lengths.max()))
+    assert memory.weights == pytest.approx(sum(weight.nbytes for weight in module.parameters()), rel=0.005)
+    assert memory.peak - memory.weights - memory.optimizer == pytest.approx(highest, rel=0.05)
+
+
+@SLOW
+@pytest.mark.parametrize("settings", [[]], ids=str)
+def test_qwen3_30b_a3b_needs_less_than_22_gib(settings: list[str], tmp_path: Path) -> None:
+    sizes = {"num_hidden_layers": 48, "head_dim": 128, "num_attention_heads": 32, "num_key_value_heads": 4}
+    hf_config: Any = Qwen3MoeConfig(hidden_size=2048, num_experts=128, moe_intermediate_size=768, **sizes)
+    model = save_without_weights(hf_config, tmp_path)
+    config = make_config(model, tmp_path, "training.method=qlora", "training.gradient_checkpointing=true", *settings)
+    memory = plan(config, "bf16", 2048)
+    print(memory)
+    assert 15.9 * GIB < memory.weights < 16.5 * GIB
+    assert memory.peak < 22 * GIB
