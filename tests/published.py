@@ -20,6 +20,8 @@ from tests.tiny import build_tokenizer
 
 Tensors = dict[str, torch.Tensor]
 Settings = dict[str, Any]
+Published = Callable[[str], Path]
+"""Type of the fixture `published`."""
 
 FP8_BLOCK = 32
 """Rows and columns of an FP8 weight that share a scale. Published models have 128."""

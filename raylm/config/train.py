@@ -53,6 +53,8 @@ EXCLUSIONS = (
         "which trains a score head. Set training.method=lora",
     ),
     ("training.method=qlora", "rollout", "whose engines generate with the original weights. Set training.method=lora"),
+    ("lora.expert_rank", "lora.dropout", "which PEFT does not support for experts. Set lora.dropout=0"),
+    ("lora.expert_rank", "lora.use_dora", "which PEFT does not support for experts. Remove it"),
     ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
     ("objective.function", "optimizer.name=sophia", "whose curvature is that of the next-token loss. Use adamw"),
     ("run.overwrite", "training.resume", "which continues the earlier run. Set run.overwrite=false"),
@@ -93,6 +95,10 @@ RULES: tuple[Rule, ...] = (
         "objective.name={0.objective.name} needs a folder that all nodes share. Set run.storage_path to one",
     ),
     _make_section_rule("lora", "method", "lora", "qlora"),
+    (
+        lambda c: c.lora and c.lora.expert_alpha and not c.lora.expert_rank and not c.lora.adapter,
+        "lora.expert_alpha has no effect without adapters on experts. Set lora.expert_rank=auto, or remove it",
+    ),
     _make_section_rule("lisa", "method", "lisa"),
     _make_section_rule("fsdp", "strategy", "fsdp"),
     _make_section_rule("deepspeed", "strategy", "deepspeed"),
@@ -254,6 +260,8 @@ class TrainConfig(BaseConfig):
     def _has(self, setting: str) -> bool:
         """Returns whether `key=value` applies, or without a value whether the setting is used."""
         key, _, value = setting.partition("=")
+        if getattr(self, key.partition(".")[0]) is None:  # a section that is not set
+            return False
         actual = self.strategy if key == "training.strategy" else attrgetter(key)(self)
         return str(actual).lower() == value if value else bool(actual)
 

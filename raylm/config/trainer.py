@@ -224,8 +224,13 @@ class LoraConfig(BaseConfig):
     dropout: float = Field(0.0, ge=0, lt=1)
     """Dropout on the input of the adapters. Only for `objective.name=sft`; the others train without dropout."""
     target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
-    """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and, in
-    mixture-of-experts models, the layers with experts and routers."""
+    """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and routers. In
+    mixture-of-experts models, it includes shared experts and dense feed-forward layers only with `expert_rank`."""
+    expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
+    """Rank of the adapters of each expert in a mixture-of-experts model. 0: experts are not trained. `auto`: `rank`
+    divided by the number of experts per token. Servers then need the exported model instead of the adapter."""
+    expert_alpha: float | None = Field(None, gt=0)
+    """`alpha` of the adapters of experts. Default: the value that gives them the scale of the other adapters."""
     use_rslora: bool = False
     """Scale by alpha / sqrt(rank) instead of alpha / rank (rank-stabilized LoRA, arXiv:2312.03732)."""
     use_dora: bool = False

@@ -16,6 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, suggest_name
 from raylm.models.folder import read_config_json
+from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
 
@@ -150,6 +151,8 @@ def load_engine(
     check_vllm(folder)
     if not use_gpu:
         check_cpu_kernels(folder, folder)
+        if options and options.get("enable_lora"):
+            check_cpu_lora_support(folder)
     shorten_socket_paths()
 
     import torch

@@ -14,15 +14,14 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
+from raylm.models.experts.counts import get_experts_per_token
+from raylm.models.experts.lora import find_expert_adapters
 from raylm.models.nf4 import count_elements
 from raylm.models.structure import get_head, unwrap_model
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedConfig, PreTrainedModel
-
-_EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
-"""Names for the number of experts per token in configurations of transformers."""
+    from transformers import PreTrainedModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +43,9 @@ def list_matrices(model: "PreTrainedModel | PeftModel") -> dict[str, Matrix]:
     head = {id(parameter) for parameter in get_head(unwrapped).parameters()}
     tables = [unwrapped.get_input_embeddings(), *(part for part in model.modules() if isinstance(part, nn.Embedding))]
     looked_up = {id(parameter) for table in tables for parameter in table.parameters()} - head
+    fractions = _compute_active_fractions(unwrapped)
     return {
-        name: Matrix(
-            count_elements(parameter) * _compute_active_fraction(name, parameter, unwrapped.config),
-            id(parameter) in head,
-        )
+        name: Matrix(count_elements(parameter) * fractions.get(id(parameter), 1.0), id(parameter) in head)
         for name, parameter in model.named_parameters()
         if parameter.ndim >= 2 and id(parameter) not in looked_up
     }
@@ -75,15 +72,12 @@ def count_step_flops(
     return total
 
 
-def _compute_active_fraction(name: str, parameter: nn.Parameter, hf_config: "PreTrainedConfig") -> float:
-    """Returns the fraction of a matrix that multiplies one token. Below 1 for experts, which are stored as (experts,
-    rows, columns)."""
-    if parameter.ndim != 3 or "experts" not in name.split("."):
-        return 1.0
-    return float((get_experts_per_token(hf_config) or parameter.shape[0]) / parameter.shape[0])
-
-
-def get_experts_per_token(hf_config: "PreTrainedConfig") -> int | None:
-    """Returns the number of experts that process a token, or None if the configuration of the model has none."""
-    text_config = hf_config.get_text_config()
-    return next((getattr(text_config, key) for key in _EXPERTS_PER_TOKEN if getattr(text_config, key, None)), None)
+def _compute_active_fractions(model: "PreTrainedModel") -> dict[int, float]:
+    """Returns the fraction of a parameter that multiplies one token, by its id, for experts and their adapters."""
+    parameters = model.named_parameters()
+    counts = {id(stack): len(stack) for name, stack in parameters if stack.ndim == 3 and "experts" in name.split(".")}
+    for layer in find_expert_adapters(model):
+        matrices = [*layer.lora_A.parameters(), *layer.lora_B.parameters()]
+        counts |= dict.fromkeys(map(id, matrices), layer.num_experts)
+    experts_per_token = get_experts_per_token(model.config)
+    return {key: (experts_per_token or num_experts) / num_experts for key, num_experts in counts.items()}

@@ -22,6 +22,7 @@ class OptimizerSpec:
     counters: values that the library keeps per group, and `count_per_parameter` per parameter.
     group_heads: query and key matrices have separate groups, with the rows of a head as `block_rows`.
     group_hidden: matrices inside decoder blocks have separate groups, marked `hidden`.
+    mixes_rows: it rotates or projects a matrix, so the update of one row depends on the gradients of the others.
     averages: evaluation and export use averages of the trained weights (schedule-free).
     estimates_curvature: the training loop runs an additional pass every `hessian_interval_steps` steps.
     note: differences from `source`.
@@ -38,6 +39,7 @@ class OptimizerSpec:
     counters: tuple[str, ...] = ()
     group_hidden: bool = False
     group_heads: bool = False
+    mixes_rows: bool = False
     averages: bool = False
     estimates_curvature: bool = False
     note: str = ""
@@ -162,6 +164,7 @@ OPTIMIZERS = {
         state="2 (rank x longer side) + rank x shorter",
         from_full_weight="projections of the gradient, its channels' and its update's norms",
         group_hidden=True,
+        mixes_rows=True,
         note="only for matrices inside decoder blocks; other parameters use AdamW. For APOLLO-Mini, set rank=1, "
         "scale_type=tensor and scale=11.3.",
     ),
@@ -180,6 +183,7 @@ OPTIMIZERS = {
         state="2 (rank x longer side) + rank x shorter",
         from_full_weight="singular vectors of the gradient",
         group_hidden=True,
+        mixes_rows=True,
         note="only for matrices inside decoder blocks; other parameters use AdamW.",
     ),
     "lamb": OptimizerSpec(
@@ -223,6 +227,7 @@ OPTIMIZERS = {
         state="1",
         from_full_weight="the matrix, which is orthogonalized",
         group_hidden=True,
+        mixes_rows=True,
         note="only for matrices inside decoder blocks; other parameters use AdamW with the same learning rate.",
     ),
     "nadam": OptimizerSpec(
@@ -294,6 +299,7 @@ OPTIMIZERS = {
         {"betas": (0.95, 0.95), "eps": 1e-8, "precondition_frequency": 10, "max_precondition_dim": 10000},
         state="2 + 2 (rows x rows + columns x columns)",
         from_full_weight="products of the matrix with itself, and their eigenvectors",
+        mixes_rows=True,
         counters=_COUNT,
         note="sides longer than max_precondition_dim have no basis. The first step only computes the bases.",
     ),

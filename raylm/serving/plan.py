@@ -27,6 +27,7 @@ from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
+from raylm.models.lora.files import check_cpu_lora_support
 from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
 from raylm.serving.checks import check_cluster, check_quantization, check_servable_model, check_tls, warn_about_model
 from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, is_pooling
@@ -246,6 +247,8 @@ def _plan_model(
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:
         resolve_cpu_dtype(entry.dtype, folder)  # only for its errors; each replica resolves it for its machine
+        if entry.adapter or entry.adapters:
+            check_cpu_lora_support(folder)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
     if entry.speculation:
         make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)

@@ -9,15 +9,18 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.models.experts.products import find_experts
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
+from raylm.models.lora.targets import resolve_expert_rank
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
+from raylm.optim.registry import get_optimizer_spec
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
-    from transformers import PretrainedConfig
+    from transformers import PretrainedConfig, PreTrainedModel
 
 logger = logging.getLogger(__name__)
 
@@ -43,6 +46,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     model = build_meta_model(config.model, model_config, scores=scores)
     if method.adapter:
         check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
+        _check_expert_adapters(config, model)
         if method.quantized:
             check_quantizable(model)
     if has_patterns or (method.adapter and config.lora_or_default.adapter):
@@ -89,6 +93,21 @@ def check_compiler() -> None:
             "no C++ compiler was found on this machine.",
             "Install g++, or set training.compile=false.",
         ) from None
+
+
+def _check_expert_adapters(config: TrainConfig, model: "PreTrainedModel") -> None:
+    """Logs whether LoRA trains the experts of a model. Raises ConfigError if the optimizer cannot train them."""
+    if not find_experts(model):
+        return
+    rank = resolve_expert_rank(model, config.lora_or_default)
+    if not rank:
+        logger.info("The experts get no adapters. lora.expert_rank=auto also trains them.")
+        return
+    if get_optimizer_spec(config.optimizer.name).mixes_rows:
+        problem = "would treat the adapters of all experts of a layer as one matrix."
+        remedy = "Set optimizer.name=adamw, or lora.expert_rank=0."
+        raise ConfigError(f"optimizer.name={config.optimizer.name}", problem, remedy)
+    logger.info("Each expert gets adapters of rank %d. Serve the exported model, not the adapter.", rank)
 
 
 def _check_quantized_base(config: TrainConfig, quantization_config: dict[str, Any]) -> None:

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import LlamaConfig, MixtralConfig
 from transformers.models.auto import AutoModelForCausalLM
@@ -22,7 +23,7 @@ SIZES: dict[str, Any] = {
     "num_key_value_heads": 2,
     "attn_implementation": "sdpa",
 }
-MOE: dict[str, Any] = {"num_local_experts": 8, "num_experts_per_tok": 2, "experts_implementation": "eager"}
+MOE: dict[str, Any] = {"num_local_experts": 8, "num_experts_per_tok": 2}
 
 
 def _freeze_lower_half(model: Any) -> Any:
@@ -31,10 +32,16 @@ def _freeze_lower_half(model: Any) -> Any:
     return model
 
 
+def _count_grouped(rows: torch.Size, matrices: torch.Size, *_: Any, **__: Any) -> int:
+    """PyTorch's counter has no formula for grouped products. Each row is multiplied by one of the matrices."""
+    return 2 * rows.numel() * matrices[-1]
+
+
 CASES: dict[str, Any] = {
     "dense": (LlamaConfig(**SIZES), lambda model: model),
     "tied": (LlamaConfig(**SIZES, tie_word_embeddings=True), lambda model: model),
     "experts": (MixtralConfig(**SIZES, **MOE), lambda model: model),
+    "lora-experts": (MixtralConfig(**SIZES, **MOE), lambda model: add_lora(model, LoraConfig(expert_rank=32), seed=0)),
     "lora": (LlamaConfig(**SIZES), lambda model: add_lora(model, LoraConfig(), seed=0)),
     "frozen-lower-half": (LlamaConfig(**SIZES), _freeze_lower_half),
 }
@@ -47,7 +54,7 @@ def test_the_count_is_that_of_the_products_that_run(case: str) -> None:
     module = LossModule(prepare(AutoModelForCausalLM.from_config(config))).train()
     rng = np.random.default_rng(0)
     batch = collate([rng.integers(0, 1000, 16).astype(np.int32)] * 8, [np.arange(16) >= 12] * 8)
-    with FlopCounterMode(display=False) as counter:
+    with FlopCounterMode(display=False, custom_mapping={torch.ops.aten._grouped_mm: _count_grouped}) as counter:
         module(batch).backward()
     counted = module.count_flops(tokens=batch.num_tokens, loss_tokens=batch.loss_tokens)
     assert counted == pytest.approx(counter.get_total_flops(), rel=0.05)

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.experts.lora import use_low_rank_products
 from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
 from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
@@ -149,6 +150,7 @@ def attach_adapter(base: "PreTrainedModel", folder: Path) -> "PeftModel":
             if ".modules_to_save." in key or ".trainable_tokens_" in key:  # they have the type of the base
                 weight.data = weight.data.float()
         peft_model.load_adapter(str(folder), "default", torch_device="cpu")
+    use_low_rank_products(peft_model)
     return peft_model
 
 

@@ -135,7 +135,8 @@ def iterate_merged_tensors(peft_model: "PeftModel") -> Iterator[tuple[str, Tenso
     layers: dict[int, list[BaseTunerLayer]] = {}
     for module in unwrapped.modules():
         if isinstance(module, BaseTunerLayer):
-            layers.setdefault(id(module.get_base_layer().weight), []).append(module)
+            weight = getattr(module.get_base_layer(), getattr(module, "parameter_name", "weight"))
+            layers.setdefault(id(weight), []).append(module)
     peft_infix = re.compile(rf"base_layer\.|token_adapter\.|modules_to_save\.{peft_model.active_adapter}\.")
     for name, tensor in iterate_unique_tensors(unwrapped):
         if re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):

@@ -6,17 +6,16 @@ the embedding, and the output layer if it is not tied.
 """
 
 import logging
-import re
 import warnings
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
+from raylm.models.experts.lora import use_low_rank_products
+from raylm.models.lora.targets import check_adapted, matches_target, select_targets
 from raylm.models.structure import get_head, unwrap_model
-from raylm.models.vision import build_non_decoder_pattern
 from raylm.models.vocabulary import get_new_token_ids
 
 if TYPE_CHECKING:
@@ -27,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_tower: bool = False) -> "PeftModel":
-    """Adds LoRA adapters to the linear modules of a model. Only they and the trainable tokens require gradients.
+    """Adds LoRA adapters to linear modules and experts. Only they and the trainable tokens require gradients.
 
     vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
 
@@ -45,31 +44,34 @@ def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_
         )
     check_lora(model, config, vision_tower=vision_tower)
     is_reward_model = model.get_output_embeddings() is None  # a reward model: PEFT also trains and saves its score head
-    targets = _list_default_targets(model) if config.target_modules == "all-linear" else list(config.target_modules)
+    targets = select_targets(model, config, vision_tower=vision_tower)
     token_ids = set(config.trainable_token_indices)
     if new_token_ids and config.trainable_tokens:
         token_ids.update(new_token_ids)
     trainable_tokens = None
     if token_ids:
         trainable_tokens = dict.fromkeys(_list_trainable_token_layers(model), sorted(token_ids))
-    peft_model = peft.get_peft_model(
-        model,
-        peft.LoraConfig(
-            r=config.rank,
-            lora_alpha=config.alpha,
-            lora_dropout=config.dropout,
-            target_modules=targets,
-            exclude_modules=None if vision_tower else build_non_decoder_pattern(model),
-            fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),  # else PEFT warns for GPT-2
-            use_rslora=config.use_rslora,
-            use_dora=config.use_dora,
-            rank_pattern=dict(config.rank_pattern),
-            alpha_pattern=dict(config.alpha_pattern),
-            modules_to_save=list(config.modules_to_save) or None,
-            trainable_token_indices=trainable_tokens,
-            task_type="SEQ_CLS" if is_reward_model else "CAUSAL_LM",
-        ),
+    peft_config = peft.LoraConfig(
+        r=config.rank,
+        lora_alpha=config.alpha,
+        lora_dropout=config.dropout,
+        target_modules=targets.target_modules,
+        target_parameters=targets.target_parameters or None,
+        exclude_modules=targets.exclude_modules,
+        fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),  # else PEFT warns for GPT-2
+        use_rslora=config.use_rslora,
+        use_dora=config.use_dora,
+        rank_pattern=targets.rank_pattern,
+        alpha_pattern=targets.alpha_pattern,
+        modules_to_save=list(config.modules_to_save) or None,
+        trainable_token_indices=trainable_tokens,
+        task_type="SEQ_CLS" if is_reward_model else "CAUSAL_LM",
     )
+    with warnings.catch_warnings():  # PEFT 0.21 applies patterns to parameters, but warns that it has not
+        warnings.filterwarnings("ignore", message=r"The following \w+ keys did not match")
+        peft_model = peft.get_peft_model(model, peft_config)
+    check_adapted(peft_model, targets)
+    use_low_rank_products(peft_model)
     # Initialize again: PEFT has rounded the values to the data type of the base, which depends on the strategy.
     with torch.random.fork_rng(devices=[]):  # checks and exports call this on the CPU, in the process of the user
         torch.default_generator.manual_seed(seed)
@@ -92,7 +94,8 @@ def check_lora(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bo
     _check_heads(model, config)
     _check_token_indices(model, config)
     if config.adapter is None:
-        _check_names(model, config, outside=None if vision_tower else build_non_decoder_pattern(model))
+        select_targets(model, config, vision_tower=vision_tower)
+        _check_modules_to_save(model, config)
 
 
 def add_trainable_tokens(model: "PreTrainedModel") -> "PeftModel":
@@ -151,47 +154,20 @@ def _list_trainable_token_layers(model: "PreTrainedModel") -> list[str]:
     return list_embedding_layers(model)
 
 
-def _list_default_targets(model: "PreTrainedModel") -> list[str]:
-    """Returns the names of the linear modules that get adapters by default.
-
-    Excluded are the output layer, and feed-forward layers with experts, their routers included. PEFT's `all-linear`
-    adapts them in most models, also the routers, and computes the updates of all experts for each token. The output
-    projection of Mamba is excluded because fused kernels use its weight without the adapter.
-    """
-    modules = dict(model.named_modules())
-    experts = [name for name, parameter in model.named_parameters() if ".experts." in name and parameter.ndim == 3]
-    routed = {"router"} | {name.split(".experts.")[0].rpartition(".")[2] for name in experts}
-    mambas = [module for module in modules.values() if isinstance(getattr(module, "D", None), torch.nn.Parameter)]
-    excluded = {get_head(model), *(getattr(module, "out_proj", None) for module in mambas)}
-    return [
-        name
-        for name, module in modules.items()
-        if _is_linear(module)
-        and module not in excluded
-        and not any(part in routed and not part.isdigit() for part in name.split("."))
-    ]
-
-
-def _is_linear(module: torch.nn.Module) -> bool:
-    from transformers.pytorch_utils import Conv1D  # the linear modules of GPT-2
-
-    return isinstance(module, (torch.nn.Linear, Conv1D))
-
-
 def _check_heads(model: "PreTrainedModel", config: LoraConfig) -> None:
     """Raises ModelError if the output layer gets an adapter, or if a copy of one of two tied layers is trained."""
     embedding = model.get_input_embeddings()
     head = model.get_output_embeddings()
     targets = () if config.target_modules == "all-linear" else config.target_modules
     for name, module in model.named_modules():
-        if module is head and _matches(name, targets):
+        if module is head and matches_target(name, targets):
             raise ModelError(
                 "lora.target_modules",
                 f"{name} is the output layer, which the loss computes without adapters.",
                 "Remove it, or set training.method=full to train it.",
             )
         is_tied = module in (embedding, head) and embedding.weight is get_head(model).weight
-        if is_tied and _matches(name, config.modules_to_save):
+        if is_tied and matches_target(name, config.modules_to_save):
             raise ModelError(
                 "lora.modules_to_save",
                 f"{name} is tied: embedding and output layer share a matrix, which a copy would separate.",
@@ -210,32 +186,8 @@ def _check_token_indices(model: "PreTrainedModel", config: LoraConfig) -> None:
     _list_trainable_token_layers(model)
 
 
-def _check_names(model: "PreTrainedModel", config: LoraConfig, *, outside: str | None) -> None:
-    """Raises ModelError if a name in `config` has no effect. outside: pattern of modules without adapters."""
-    modules = dict(model.named_modules())
-    head = get_head(model)
-    linear = {name for name, module in modules.items() if _is_linear(module) and module is not head}
-    linear = {name for name in linear if not (outside and re.match(outside, name))}
-    if config.target_modules == "all-linear":
-        adapted = linear & {*_list_default_targets(model)}
-    else:
-        adapted = {name for name in linear if _matches(name, config.target_modules)}
-        missing = [entry for entry in config.target_modules if not any(_matches(name, [entry]) for name in linear)]
-        if missing:
-            raise ModelError(
-                "lora.target_modules",
-                f"{', '.join(missing)} match no linear module of the {'text decoder' if outside else 'model'}.",
-                f"Its linear modules are {', '.join(sorted({name.rpartition('.')[2] for name in linear}))}.",
-            )
-    for key, patterns in (("rank_pattern", config.rank_pattern), ("alpha_pattern", config.alpha_pattern)):
-        used = {next((entry for entry in patterns if re.match(rf"(.*\.)?({entry})$", name)), "") for name in adapted}
-        for pattern in patterns.keys() - used:
-            problem = f"{pattern} matches no linear module that has an adapter and matches no earlier pattern."
-            raise ModelError(f"lora.{key}", problem, "Correct or remove it.")
+def _check_modules_to_save(model: "PreTrainedModel", config: LoraConfig) -> None:
+    names = [name for name, _ in model.named_modules()]
     for target in config.modules_to_save:
-        if not any(_matches(name, [target]) for name in modules):
+        if not any(matches_target(name, [target]) for name in names):
             raise ModelError("lora.modules_to_save", f"{target} matches no module of the model.")
-
-
-def _matches(name: str, targets: Sequence[str]) -> bool:
-    return any(name == target or name.endswith(f".{target}") for target in targets)

@@ -17,6 +17,7 @@ from typing import Any, BinaryIO
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
+from raylm.models.experts.counts import has_experts
 from raylm.models.folder import read_config_json
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 
@@ -42,7 +43,7 @@ _FEATURES = {
     "lora_bias": "has biases (lora_bias)",
     "alora_invocation_tokens": "is an activated LoRA (alora_invocation_tokens)",
     "layer_replication": "replicates layers (layer_replication)",
-    "target_parameters": "adapts parameters that are no modules (target_parameters)",
+    "target_parameters": "adapts experts or other parameters (target_parameters)",
     "use_bdlora": "is block-diagonal (use_bdlora)",
     "use_qalora": "uses QALoRA",
 }
@@ -55,6 +56,8 @@ _WITHOUT_LORA = (
 )
 """How the names of classes begin for which vLLM has no LoRA."""
 _TRAINABLE = ("use_dora", "modules_to_save", "trainable_token_indices")
+_TRAINABLE_PARAMETER = re.compile(r"(.*\.)?((gate_up|up|down)_proj|(gate|up|down)_proj\.weight)")
+"""Matches the entries of `target_parameters` that raylm trains: experts, and the feed-forward layers next to them."""
 _UNMERGEABLE = ("lora_bias", "alora_invocation_tokens", "layer_replication")
 
 
@@ -133,13 +136,13 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     adapter_config, shapes = read_adapter(folder, where)
     _check_trainable(adapter_config, shapes, where)
     matches = (re.search(r"([^.]+)\.lora_(?:embedding_)?A(?:\.weight)?$", name) for name in shapes)
-    adapted = {match[1] for match in matches if match}
+    adapted = {match[1] for match in matches if match} - {"experts", "base_layer"}
     settings = {
         "rank": adapter_config["r"],
         "alpha": adapter_config["lora_alpha"],
         "target_modules": tuple(sorted(adapted)),
         **{key: adapter_config.get(key) or False for key in ("use_rslora", "use_dora")},
-        **{key: adapter_config.get(key) or {} for key in ("rank_pattern", "alpha_pattern")},
+        **_read_rank_settings(adapter_config),
         # For reward models, PEFT always trains the score head and lists its possible names.
         "modules_to_save": tuple(sorted({*(adapter_config.get("modules_to_save") or ())} - {"score", "classifier"})),
     }
@@ -154,18 +157,35 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     for key in sorted(config.model_fields_set & settings.keys()):
         value = getattr(config, key)
         comparable = tuple(sorted(value)) if isinstance(value, tuple) else value
-        if comparable != settings[key]:
+        if comparable != settings[key] and not (value == "auto" and settings[key]):
             shown = list(settings[key]) if isinstance(settings[key], tuple) else settings[key]
             raise ModelError(f"lora.{key}", f"{value} contradicts {where}, which has {shown}.", "Remove the setting.")
+    if config.dropout and adapter_config.get("target_parameters"):
+        raise ModelError("lora.dropout", f"PEFT does not support it for the experts of {where}.", "Set lora.dropout=0.")
     if "dropout" not in config.model_fields_set:
         settings["dropout"] = adapter_config.get("lora_dropout") or 0.0
     return config.model_copy(update={**settings, "adapter": str(folder)})
 
 
+def _read_rank_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the patterns and the settings of experts for an adapter_config.json, in which experts have patterns."""
+    experts = [entry for entry in config.get("target_parameters") or () if not entry.endswith(".weight")]
+    settings: dict[str, Any] = {"expert_rank": 0, "expert_alpha": None}
+    for key in ("rank_pattern", "alpha_pattern"):
+        settings[key] = {pattern: value for pattern, value in (config.get(key) or {}).items() if pattern not in experts}
+    if experts:
+        settings["expert_rank"] = _get_module_rank(config, experts[0])
+        settings["expert_alpha"] = (config.get("alpha_pattern") or {}).get(experts[0], config["lora_alpha"])
+    return settings
+
+
 def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str) -> None:
     parts = ("lora_", "trainable_tokens", *(config.get("modules_to_save") or ()))
     base = next((name for name in names if not any(part in name for part in parts)), None)
-    problem = _describe_extra_feature(config, ignored=_TRAINABLE)
+    ignored: tuple[str, ...] = _TRAINABLE
+    if all(map(_TRAINABLE_PARAMETER.fullmatch, config.get("target_parameters") or ())):
+        ignored += ("target_parameters",)
+    problem = _describe_extra_feature(config, ignored=ignored)
     if base and not problem:
         problem = f"contains a weight of the base ({base})"
     if problem:
@@ -246,6 +266,13 @@ def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
     for name in read_config_json(model).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
+
+
+def check_cpu_lora_support(model: str) -> None:
+    """Raises ModelError if vLLM has no LoRA on CPUs for a model, a folder or hub id. With experts, it would call a
+    kernel for GPUs, even for an adapter that changes only attention."""
+    if has_experts(read_config_json(model)):
+        raise ModelError(model, "has experts, with which vLLM cannot use an adapter on CPUs.", _MERGE)
 
 
 def read_linear_shapes(model: str) -> dict[str, Shape] | None:

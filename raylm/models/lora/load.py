@@ -14,6 +14,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.experts.lora import use_low_rank_products
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
 from raylm.models.lora.apply import list_embedding_layers, untie_adapted
@@ -71,6 +72,7 @@ def load_peft_adapter(
         raise ModelError(str(folder), problem, "Give the base model it was trained on, or rename the tensors.")
     if loaded.missing_keys:
         raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} asks for.")
+    use_low_rank_products(peft_model)
     modules = dict(peft_model.named_modules())
     tuned = [name for name, module in modules.items() if isinstance(module, BaseTunerLayer)]
     warn_about_layers(tuned, [name for name, module in modules.items() if hasattr(module, "weight")], str(folder))

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch.overrides import TorchFunctionMode
 
+from raylm.models.experts.products import multiply_grouped
 from raylm.models.precision import select_autocast_matrices
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
@@ -57,3 +58,14 @@ def test_matrices_in_16_bits_give_the_bits_of_fp32_ones(family: str, dtype: torc
             loss = LossModule(model)(BATCH)[0]
         results.append([loss, *torch.autograd.grad(loss, model.get_input_embeddings().weight)])
     assert all(map(torch.equal, *results))
+
+
+def test_matrices_of_any_size_have_the_products_and_gradients_of_a_loop() -> None:
+    """The kernel refuses rows that are no multiple of 16 bytes. The second group is empty."""
+    rows = torch.randn(7, 5, requires_grad=True)
+    matrices = torch.randn(3, 5, 3, requires_grad=True)
+    product = multiply_grouped(rows, matrices, torch.tensor([4, 4, 7], dtype=torch.int32))
+    expected = torch.cat([rows[:4] @ matrices[0], rows[4:] @ matrices[2]])
+    torch.testing.assert_close(product, expected)
+    gradients = [torch.autograd.grad(output.square().sum(), [rows, matrices]) for output in (product, expected)]
+    torch.testing.assert_close(*gradients)

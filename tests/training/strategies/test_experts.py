@@ -17,9 +17,10 @@ from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_met
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.export import export_checkpoint
+from tests.published import Published
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tokenizer
-from tests.training.support import Rows, make_config, run_in_process
+from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", pytest.param("deepspeed", marks=pytest.mark.slow)])
@@ -32,6 +33,33 @@ def test_ranks_take_the_steps_of_one_process(strategy: str, tmp_path: Path, pool
     lines = pool.run(3, train_rank, make_config(tmp_path / "model", tmp_path / "three", *settings), Rows())[0]
     found, wanted = ([line["train/loss"] for line in run if "train/loss" in line] for run in (lines, expected))
     np.testing.assert_allclose(found, wanted, rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "precision"),
+    [
+        ("fsdp", "fp32"),
+        ("deepspeed", "fp32"),
+        pytest.param("ddp", "fp32", marks=pytest.mark.slow),
+        *(pytest.param(strategy, "bf16", marks=pytest.mark.slow) for strategy in ("ddp", "fsdp", "deepspeed")),
+    ],
+)
+def test_ranks_train_the_adapters_of_experts_as_one_process(
+    strategy: str, precision: str, published: Published, tmp_path: Path, pool: Ranks
+) -> None:
+    """Rank 1 has an empty micro-batch in each step. GLM also has shared experts and a dense layer."""
+    settings = ["training.method=lora", "lora.expert_rank=auto", f"training.precision={precision}"]
+    settings += ["training.max_steps=2", "training.global_batch_size=3", "training.gradient_checkpointing=true"]
+    settings += ["optimizer.name=sgd", "optimizer.weight_decay=0", "schedule.name=constant"]
+    run_in_process(make_config(published("glm4_moe"), tmp_path / "one", *settings), Rows())
+    settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,2]"]
+    pool.run(2, train_rank, make_config(published("glm4_moe"), tmp_path / "two", *settings), Rows())
+    expected, state = (read_checkpoint(list_checkpoints(tmp_path / run / "checkpoints")[-1]) for run in ("one", "two"))
+    names = [name for name in expected if name.startswith("model/") and "experts" in name and "lora_B" in name]
+    assert len(names) == 2 * (2 + 3)
+    error = torch.cat([(state[name] - expected[name]).flatten() for name in names])
+    update = torch.cat([expected[name].flatten() for name in names])
+    assert error.norm() / update.norm() < (1e-5 if precision == "fp32" else 3e-3)
 
 
 def _save_model(folder: Path, dtype: torch.dtype = torch.float32) -> None:

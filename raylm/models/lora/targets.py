@@ -1,0 +1,197 @@
+"""Selects the modules and experts that get adapters, and translates them into the settings of PEFT.
+
+In many mixture-of-experts models, PEFT takes each target that ends in `gate_proj`, `up_proj` or `down_proj` to mean the
+routed experts, even if it names a shared expert or a dense layer. Such modules are passed to PEFT as parameters
+(`down_proj.weight`), which gives them the same tensors. The cost: no dropout, no DoRA, and servers need the merged
+model.
+"""
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from torch import nn
+
+from raylm.config.trainer import LoraConfig
+from raylm.errors import ModelError
+from raylm.models.experts.counts import get_experts_per_token
+from raylm.models.experts.products import find_experts, get_matrix_names
+from raylm.models.structure import get_head
+from raylm.models.vision import build_non_decoder_pattern
+
+if TYPE_CHECKING:
+    from peft import PeftModel
+    from transformers import PreTrainedModel
+
+
+@dataclass(frozen=True, slots=True)
+class LoraTargets:
+    """The parts of a model that get adapters.
+
+    parameter_names: full names of the parameters that `target_parameters` matches.
+    The others are PEFT's settings of the same names.
+    """
+
+    parameter_names: frozenset[str]
+    target_modules: list[str]
+    target_parameters: list[str]
+    exclude_modules: str | None
+    rank_pattern: dict[str, int]
+    alpha_pattern: dict[str, float]
+
+
+def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bool = False) -> LoraTargets:
+    """Returns what gets adapters. The model needs no weights.
+
+    vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
+
+    Raises ModelError if a name in `config` has no effect, or if the model does not support the settings.
+    """
+    outside = None if vision_tower else build_non_decoder_pattern(model)
+    head = get_head(model)
+    linear = [name for name, module in model.named_modules() if _is_linear(module) and module is not head]
+    if config.target_modules == "all-linear":
+        entries = _exclude_from_default(model, linear, has_expert_adapters=bool(config.expert_rank))
+    else:
+        entries = list(config.target_modules)
+    linear = [name for name in linear if not (outside and re.match(outside, name))]
+    if config.target_modules != "all-linear":
+        _check_entries(model, entries, linear, has_tower=outside is not None)
+    module_entries = [entry for entry in entries if not _is_taken_for_experts(model, entry)]
+    modules = [name for name in linear if matches_target(name, module_entries)]
+    others = [name for name in linear if matches_target(name, entries) and name not in modules]
+    experts = _list_expert_matrices(model) if config.expert_rank else []
+    _check_patterns(config, modules, [*others, *experts])
+    if others and (config.dropout or config.use_dora):
+        raise ModelError(
+            "lora.target_modules",
+            f"in this model, PEFT supports neither dropout nor DoRA for {others[0]}.",
+            f"Set lora.dropout=0 and lora.use_dora=false, or remove {others[0].rpartition('.')[2]}.",
+        )
+    weights = [f"{name}.weight" for name in others]
+    expert_entries = sorted({".".join(name.split(".")[-2:]) for name in experts})
+    expert_rank = resolve_expert_rank(model, config)
+    return LoraTargets(
+        parameter_names=frozenset([*weights, *experts]),
+        target_modules=module_entries,
+        target_parameters=[*weights, *expert_entries],
+        exclude_modules=outside,
+        rank_pattern=config.rank_pattern | dict.fromkeys(expert_entries, expert_rank),
+        alpha_pattern=config.alpha_pattern | dict.fromkeys(expert_entries, _resolve_expert_alpha(config, expert_rank)),
+    )
+
+
+def check_adapted(peft_model: "PeftModel", targets: LoraTargets) -> None:
+    """Raises ModelError if PEFT has adapted other parameters than those that were requested."""
+    adapted = set(peft_model.base_model.targeted_parameter_names)
+    if adapted != targets.parameter_names:
+        name = min(adapted ^ targets.parameter_names)
+        problem = f"PEFT has {'also' if name in adapted else 'not'} adapted {name}."
+        raise ModelError("lora.target_modules", problem, "List other modules, such as those of attention.")
+
+
+def resolve_expert_rank(model: "PreTrainedModel", config: LoraConfig) -> int:
+    """Returns the rank of the adapters of each expert, 0 for none. With `auto`, the experts of a token together have
+    `lora.rank` ("LoRA Without Regret", Schulman et al. 2025)."""
+    if config.expert_rank != "auto":
+        return config.expert_rank
+    return math.ceil(config.rank / (get_experts_per_token(model.config) or 1))
+
+
+def matches_target(name: str, targets: Sequence[str]) -> bool:
+    """Returns whether the name of a module is one of the targets, or ends with one after a dot."""
+    return any(name == target or name.endswith(f".{target}") for target in targets)
+
+
+def _resolve_expert_alpha(config: LoraConfig, expert_rank: int) -> float:
+    """By default, the adapters of experts have the scale of the others."""
+    if config.expert_alpha is not None:
+        return config.expert_alpha
+    ratio = expert_rank / config.rank
+    return config.alpha * (math.sqrt(ratio) if config.use_rslora else ratio)
+
+
+def _is_linear(module: nn.Module) -> bool:
+    from transformers.pytorch_utils import Conv1D  # the linear modules of GPT-2
+
+    return isinstance(module, (nn.Linear, Conv1D))
+
+
+def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, has_expert_adapters: bool) -> list[str]:
+    """Returns the names of the linear modules that `all-linear` means.
+
+    Routers get no adapters. The other feed-forward layers of a model with experts get them only if the experts do. The
+    output projection of Mamba is excluded because fused kernels use its weight without the adapter.
+    """
+    modules = dict(model.named_modules())
+    experts = [name for name, parameter in model.named_parameters() if ".experts." in name and parameter.ndim == 3]
+    feed_forward = {name.split(".experts.")[0].rpartition(".")[2] for name in experts}
+    mambas = [module for module in modules.values() if isinstance(getattr(module, "D", None), nn.Parameter)]
+    mamba_outputs = {getattr(module, "out_proj", None) for module in mambas}
+
+    def is_adapted(name: str) -> bool:
+        parts = name.split(".")
+        if "router" in parts or modules[name] in mamba_outputs:
+            return False
+        if not any(part in feed_forward and not part.isdigit() for part in parts):
+            return True
+        return has_expert_adapters and not any(part.endswith("gate") for part in parts)
+
+    return list(filter(is_adapted, linear))
+
+
+def _is_taken_for_experts(model: "PreTrainedModel", entry: str) -> bool:
+    """Returns whether PEFT would replace an entry of `target_modules` by the parameters of experts or routers."""
+    from peft import LoraConfig as PeftLoraConfig
+    from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
+
+    probe = PeftLoraConfig(target_modules=[entry])
+    try:
+        convert_peft_config_for_transformers(probe, model, None)
+    except ValueError:  # it wants gate_proj and up_proj together
+        return True
+    return entry not in probe.target_modules
+
+
+def _list_expert_matrices(model: "PreTrainedModel") -> list[str]:
+    """Returns the names of the parameters with the matrices of experts. Raises ModelError if there are none."""
+    layers = find_experts(model)
+    if not layers:
+        problem = f"{model.name_or_path or type(model).__name__} has no experts that LoRA can train."
+        raise ModelError("lora.expert_rank", problem, "Set lora.expert_rank=0.")
+    return [f"{name}.{matrix}" for name, experts in layers.items() for matrix in get_matrix_names(experts)]
+
+
+def _check_entries(model: "PreTrainedModel", entries: Sequence[str], linear: Sequence[str], *, has_tower: bool) -> None:
+    """Raises ModelError if an entry of `lora.target_modules` matches none of the linear modules."""
+    missing = [entry for entry in entries if not any(matches_target(name, [entry]) for name in linear)]
+    if not missing:
+        return
+    remedy = f"Its linear modules are {', '.join(sorted({name.rpartition('.')[2] for name in linear}))}."
+    if find_experts(model):
+        remedy += " To train its experts, set lora.expert_rank=auto."
+    problem = f"{', '.join(missing)} match no linear module of the {'text decoder' if has_tower else 'model'}."
+    raise ModelError("lora.target_modules", problem, remedy)
+
+
+def _check_patterns(config: LoraConfig, modules: Sequence[str], parameters: Sequence[str]) -> None:
+    """Raises ModelError if a pattern of ranks or alphas has no effect on `modules`, or matches one of `parameters`."""
+    for key, patterns in (("rank_pattern", config.rank_pattern), ("alpha_pattern", config.alpha_pattern)):
+        for name in parameters:
+            if pattern := _find_pattern(name, list(patterns)):
+                problem = (
+                    f"{pattern} matches {name}, but patterns do not apply to the feed-forward layers of this model."
+                )
+                remedy = "Change it. Experts have lora.expert_rank and lora.expert_alpha."
+                raise ModelError(f"lora.{key}", problem, remedy)
+        used = {_find_pattern(name, list(patterns)) for name in modules}
+        for pattern in patterns.keys() - used:
+            problem = f"{pattern} matches no linear module that has an adapter and matches no earlier pattern."
+            raise ModelError(f"lora.{key}", problem, "Correct or remove it.")
+
+
+def _find_pattern(name: str, patterns: Sequence[str]) -> str | None:
+    """Returns the first pattern that matches the end of a name, as PEFT does."""
+    return next((pattern for pattern in patterns if re.match(rf"(.*\.)?({pattern})$", name)), None)
