@@ -95,7 +95,9 @@ CONFIGURATIONS = {
         session_refusal="objective.name=distill: cannot be used",
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
-    "qlora_experts": Configuration("answers", {"model.path": "FOLDER/experts", "training.method": "qlora"}),
+    "qlora_experts": Configuration(
+        "answers", {"model.path": "FOLDER/experts", "training.method": "qlora", "lora.expert_rank": 2}
+    ),
 }
 WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
 """Divides each file of 12 rows into at least two windows."""

@@ -3,38 +3,46 @@
 import json
 import logging
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, Qwen3MoeConfig
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ModelError
 from raylm.models.experts import quantized
+from raylm.models.load import load_model_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import EXPERTS, META_FILE, find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import make_reference_caches
 from raylm.training.fingerprint import check_checkpoint, compute_settings_fingerprint
+from raylm.training.method_checks import check_method
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.resume import ResumePoint
 from raylm.training.worker.memory import RankMemory
 from raylm.weights.merge import run_merge
 from tests.gradient_faults import AGREE, record_messages, scale_gradient
-from tests.published import build_published, compare_with_base, read_tensors
+from tests.published import build_published, read_tensors
 from tests.ranks import Ranks, train_rank
 from tests.training.planning.test_checkpointing import GIB, save_without_weights
 from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration
 
-QLORA = ("training.method=qlora", "lora.rank=4", "training.max_steps=2", "optimizer.learning_rate=1e-3")
+QLORA = (
+    "training.method=qlora",
+    "lora.rank=4",
+    "lora.expert_rank=2",
+    "training.max_steps=2",
+    "optimizer.learning_rate=1e-3",
+)
 SLOW = pytest.mark.slow
 
 
@@ -98,23 +106,38 @@ def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, m
         run_in_process(config, Rows(), stop_after=0)
 
 
-def test_exports_have_the_original_experts_also_if_the_base_was_quantized(model: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("expert_rank", [pytest.param(0, marks=SLOW), 2])
+def test_exports_have_the_original_experts_also_if_the_base_was_quantized(
+    expert_rank: int, model: Path, tmp_path: Path
+) -> None:
     """bitsandbytes quantizes only the linear modules of a base, so both runs quantize the experts themselves."""
     options = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     AutoModelForCausalLM.from_pretrained(model, quantization_config=options).save_pretrained(tmp_path / "base")
     load_tokenizer(str(model)).save_pretrained(tmp_path / "base")
     curves = []
+    settings = [*QLORA, f"lora.expert_rank={expert_rank}", "export.enabled=true", "export.dtype=bf16"]
     for name, base in (("original", model), ("stored", tmp_path / "base")):
-        config = make_config(base, tmp_path / name, *QLORA, "export.enabled=true", "export.dtype=bf16")
+        config = make_config(base, tmp_path / name, *settings)
         curves.append(read_curve(run_in_process(config, Rows())))
     np.testing.assert_allclose(*curves, rtol=2e-3)
     run_merge(tmp_path / "stored/adapter", tmp_path / "merged", str(model))
     stored = read_tensors(model)
     for folder in (tmp_path / "original/export", tmp_path / "merged"):
         written = read_tensors(folder)
-        assert all(torch.equal(written[key].float(), stored[key].float()) for key in stored if ".experts." in key)
-    assert not compare_with_base(model, tmp_path / "original/export", trained=r"self_attn\.._proj")
-    assert load_file(tmp_path / "stored/adapter/adapter_model.safetensors")
+        assert written.keys() == stored.keys()
+        change = max((written[key].float() - stored[key].float()).abs().max() for key in stored if ".experts." in key)
+        assert 0 < change < 0.005 if expert_rank else change == 0, "NF4 would change weights by 0.03"
+
+
+@pytest.mark.parametrize(("targets", "is_refused"), [("all-linear", True), ("[q_proj]", False)])
+def test_shared_experts_of_a_quantized_glm_get_no_adapters(
+    targets: str, is_refused: bool, published: Callable[[str], Path], tmp_path: Path
+) -> None:
+    config = make_config(published("glm4_moe"), tmp_path, *QLORA, f"lora.target_modules={targets}")
+    hf_config = load_model_config(config.model)
+    hf_config.quantization_config = {"quant_method": "bitsandbytes", "load_in_4bit": True}
+    with pytest.raises(ModelError, match="PEFT cannot adapt its model.layers") if is_refused else nullcontext():
+        check_method(config, hf_config)
 
 
 def test_a_run_with_unquantized_experts_is_exported_but_not_resumed(
@@ -131,7 +154,7 @@ def test_a_run_with_unquantized_experts_is_exported_but_not_resumed(
     with pytest.raises(CheckpointError, match=r"did not quantize experts.*lora.adapter=RUN/adapter"):
         ResumePoint(checkpoint).check(run, compute_settings_fingerprint(config))
     check_checkpoint(checkpoint, config)
-    assert EXPERTS not in compute_settings_fingerprint(make_config(tiny_model_dir, tmp_path, *QLORA))
+    assert EXPERTS not in compute_settings_fingerprint(make_config(tiny_model_dir, tmp_path, "training.method=qlora"))
 
 
 def test_reference_log_probs_of_unquantized_experts_are_not_reused(
@@ -193,7 +216,7 @@ def test_planned_bytes_are_those_of_a_pass(
 
 
 @SLOW
-@pytest.mark.parametrize("settings", [[]], ids=str)
+@pytest.mark.parametrize("settings", [[], ["lora.expert_rank=2"]], ids=str)
 def test_qwen3_30b_a3b_needs_less_than_22_gib(settings: list[str], tmp_path: Path) -> None:
     sizes = {"num_hidden_layers": 48, "head_dim": 128, "num_attention_heads": 32, "num_key_value_heads": 4}
     hf_config: Any = Qwen3MoeConfig(hidden_size=2048, num_experts=128, moe_intermediate_size=768, **sizes)

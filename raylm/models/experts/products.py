@@ -34,7 +34,8 @@ def get_matrix_names(experts: nn.Module) -> tuple[str, str]:
 def use_grouped_products(model: nn.Module) -> None:
     """Replaces the forward pass of a model's experts by that of this module. Changes nothing for other models."""
     layers = find_experts(model).values()
-    if not layers or any(experts.down_proj.dtype not in DTYPES.values() for experts in layers):
+    stacks = [experts.down_proj for experts in layers if isinstance(experts.down_proj, Tensor)]  # not `Nf4Matrices`
+    if not layers or any(stack.dtype not in DTYPES.values() for stack in stacks):
         return  # the experts of quantized files have their own kernels
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 

@@ -21,7 +21,6 @@ from raylm.models.experts.products import (
     get_matrix_names,
     get_product_dtype,
     multiply_grouped,
-    use_grouped_products,
 )
 
 BLOCK_SIZE = 64
@@ -114,9 +113,6 @@ def replace_with_nf4_experts(blocks: nn.Module, kept_rows: Callable[[torch.Size]
         setattr(experts, name, matrices)
         if is_llama_4:
             experts.forward = partial(_compute_llama_4_experts, experts)
-        else:
-            experts.config._experts_implementation = "grouped_mm"  # the only one that `use_grouped_products` replaces
-    use_grouped_products(blocks)
 
 
 class _Nf4Product(torch.autograd.Function):

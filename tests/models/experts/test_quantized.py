@@ -128,11 +128,18 @@ def dequantize_into(plain: nn.Module, model: nn.Module) -> None:
     [
         ("gpt_oss", []),
         ("llama4_text", []),
+        ("qwen3_moe", ["lora.expert_rank=2"]),
         pytest.param("qwen3_moe", [], marks=INTEGRATION),
-        pytest.param("gemma4_moe", ["training.gradient_checkpointing=offload"], marks=INTEGRATION),
+        pytest.param("gpt_oss", ["lora.expert_rank=2", "training.gradient_checkpointing=true"], marks=INTEGRATION),
+        pytest.param("gemma4_moe", [], marks=INTEGRATION),
+        pytest.param(
+            "gemma4_moe", ["lora.expert_rank=2", "training.gradient_checkpointing=offload"], marks=INTEGRATION
+        ),
+        pytest.param("glm4_moe", ["lora.expert_rank=2"], marks=INTEGRATION),
     ],
     ids=str,
 )
+@pytest.mark.filterwarnings("ignore::UserWarning:peft", "ignore::RuntimeWarning:peft")
 def test_gradients_are_those_of_peft_on_the_dequantized_base(
     family: str, settings: list[str], find_model: Callable[[str], Path], tmp_path: Path
 ) -> None:
