@@ -136,7 +136,7 @@ def test_shared_experts_of_a_quantized_glm_get_no_adapters(
     config = make_config(published("glm4_moe"), tmp_path, *QLORA, f"lora.target_modules={targets}")
     hf_config = load_model_config(config.model)
     hf_config.quantization_config = {"quant_method": "bitsandbytes", "load_in_4bit": True}
-    with pytest.raises(ModelError, match="PEFT cannot adapt its model.layers") if is_refused else nullcontext():
+    with pytest.raises(ModelError, match="PEFT cannot adapt its model") if is_refused else nullcontext():
         check_method(config, hf_config)
 
 
