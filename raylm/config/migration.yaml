@@ -126,6 +126,7 @@ TRL:
   load_in_4bit: "`training.method=qlora`"
   lora_r: "`lora.rank`"
   lora_target_modules: "`lora.target_modules`"
+  lora_target_parameters: "`lora.expert_rank=auto`, for the matrices of experts"
   lora_modules_to_save: "`lora.modules_to_save`"
   use_rslora: "`lora.use_rslora`"
   use_dora: "`lora.use_dora`"

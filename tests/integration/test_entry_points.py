@@ -29,6 +29,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.run import TrainResult
 from raylm.utils.urls import hide_folders
 from tests import in_driver
+from tests.published import build_published
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
 
@@ -66,6 +67,7 @@ class Configuration:
 
 
 EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps": 1, "training.eval_on_start": True}
+EXPERTS = {"model.path": "FOLDER/experts", "training.method": "lora", "lora.expert_rank": "auto"}
 CONFIGURATIONS = {
     "sft": Configuration("answers", train_only={**EVALUATES, "training.early_stopping_patience": 9}),
     "lisa": Configuration(
@@ -94,6 +96,12 @@ CONFIGURATIONS = {
         session_refusal="objective.name=distill: cannot be used",
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
+    "experts_dpo": Configuration("pairs", {**EXPERTS, "objective.name": "dpo"}),
+    "experts_grpo": Configuration(
+        "prompts",
+        {**ONLINE, **EXPERTS, "rollout.rewards": "FOLDER/user.py:vowels"},
+        session_refusal="objective.name=grpo: cannot be used",
+    ),
 }
 WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
 """Divides each file of 12 rows into at least two windows."""
@@ -179,6 +187,7 @@ def find_case(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) 
     folder = tmp_path_factory.mktemp("entry-points")
     build_tiny_model(folder / "model", hidden_size=128)  # vLLM supports no smaller heads on CPUs
     build_tiny_model(folder / "teacher")
+    build_published("glm4_moe", folder / "experts", n_routed_experts=8, num_experts_per_tok=2)
     (folder / "vision").symlink_to(vision_model_dir)
     (folder / "user.py").write_text(USER_CODE)
     write_data(folder, 12).rename(folder / "images.jsonl")

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from raylm.models.experts.products import Update, find_experts, multiply_grouped, use_grouped_products
 
 if TYPE_CHECKING:
-    from peft import PeftModel
     from peft.tuners.lora import ParamWrapper
 
 _ADAPTER = "default"
@@ -30,7 +29,7 @@ def find_expert_adapters(model: nn.Module) -> list["ParamWrapper"]:
     return [layer for layer in layers if layer.get_base_layer() in experts and layer.num_experts > 1]
 
 
-def use_low_rank_products(model: "PeftModel") -> None:
+def use_low_rank_products(model: nn.Module) -> None:
     """Replaces the forward pass of the adapters that PEFT has added to parameters: to the matrices of experts, and to
     the weights of linear modules (lora/targets.py)."""
     for layer in find_expert_adapters(model):

@@ -17,7 +17,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_met
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.export import export_checkpoint
-from tests.published import Published
+from tests.published import build_published
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tokenizer
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
@@ -45,15 +45,16 @@ def test_ranks_take_the_steps_of_one_process(strategy: str, tmp_path: Path, pool
     ],
 )
 def test_ranks_train_the_adapters_of_experts_as_one_process(
-    strategy: str, precision: str, published: Published, tmp_path: Path, pool: Ranks
+    strategy: str, precision: str, tmp_path: Path, pool: Ranks
 ) -> None:
     """Rank 1 has an empty micro-batch in each step. GLM also has shared experts and a dense layer."""
-    settings = ["training.method=lora", "lora.expert_rank=auto", f"training.precision={precision}"]
+    base = build_published("glm4_moe", tmp_path / "base", n_routed_experts=8, num_experts_per_tok=2)
+    settings = ["training.method=lora", "lora.expert_rank=3", f"training.precision={precision}"]
     settings += ["training.max_steps=2", "training.global_batch_size=3", "training.gradient_checkpointing=true"]
     settings += ["optimizer.name=sgd", "optimizer.weight_decay=0", "schedule.name=constant"]
-    run_in_process(make_config(published("glm4_moe"), tmp_path / "one", *settings), Rows())
+    run_in_process(make_config(base, tmp_path / "one", *settings), Rows())
     settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,2]"]
-    pool.run(2, train_rank, make_config(published("glm4_moe"), tmp_path / "two", *settings), Rows())
+    pool.run(2, train_rank, make_config(base, tmp_path / "two", *settings), Rows())
     expected, state = (read_checkpoint(list_checkpoints(tmp_path / run / "checkpoints")[-1]) for run in ("one", "two"))
     names = [name for name in expected if name.startswith("model/") and "experts" in name and "lora_B" in name]
     assert len(names) == 2 * (2 + 3)
