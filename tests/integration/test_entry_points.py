@@ -67,6 +67,7 @@ class Configuration:
 
 
 EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps": 1, "training.eval_on_start": True}
+EXPERTS = {"model.path": "FOLDER/experts", "training.method": "lora", "lora.expert_rank": "auto"}
 CONFIGURATIONS = {
     "sft": Configuration("answers", train_only={**EVALUATES, "training.early_stopping_patience": 9}),
     "lisa": Configuration(
@@ -95,8 +96,12 @@ CONFIGURATIONS = {
         session_refusal="objective.name=distill: cannot be used",
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
-    "qlora_experts": Configuration(
-        "answers", {"model.path": "FOLDER/experts", "training.method": "qlora", "lora.expert_rank": 2}
+    "experts_dpo": Configuration("pairs", {**EXPERTS, "objective.name": "dpo"}),
+    "experts_qlora": Configuration("answers", {**EXPERTS, "training.method": "qlora"}),
+    "experts_grpo": Configuration(
+        "prompts",
+        {**ONLINE, **EXPERTS, "rollout.rewards": "FOLDER/user.py:vowels"},
+        session_refusal="objective.name=grpo: cannot be used",
     ),
 }
 WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
@@ -183,7 +188,7 @@ def find_case(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) 
     folder = tmp_path_factory.mktemp("entry-points")
     build_tiny_model(folder / "model", hidden_size=128)  # vLLM supports no smaller heads on CPUs
     build_tiny_model(folder / "teacher")
-    build_published("qwen3_moe", folder / "experts")
+    build_published("glm4_moe", folder / "experts", n_routed_experts=8, num_experts_per_tok=2)
     (folder / "vision").symlink_to(vision_model_dir)
     (folder / "user.py").write_text(USER_CODE)
     write_data(folder, 12).rename(folder / "images.jsonl")

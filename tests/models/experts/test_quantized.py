@@ -139,7 +139,7 @@ def dequantize_into(plain: nn.Module, model: nn.Module) -> None:
     ],
     ids=str,
 )
-@pytest.mark.filterwarnings("ignore::UserWarning:peft", "ignore::RuntimeWarning:peft")
+@pytest.mark.filterwarnings("ignore:The following .* keys did not match")
 def test_gradients_are_those_of_peft_on_the_dequantized_base(
     family: str, settings: list[str], find_model: Callable[[str], Path], tmp_path: Path
 ) -> None:
