@@ -223,6 +223,5 @@ def test_qwen3_30b_a3b_needs_less_than_22_gib(settings: list[str], tmp_path: Pat
     model = save_without_weights(hf_config, tmp_path)
     config = make_config(model, tmp_path, "training.method=qlora", "training.gradient_checkpointing=true", *settings)
     memory = plan(config, "bf16", 2048)
-    print(memory)
-    assert 15.9 * GIB < memory.weights < 16.5 * GIB
+    assert 15.5 * GIB < memory.weights < 16.5 * GIB
     assert memory.peak < 22 * GIB

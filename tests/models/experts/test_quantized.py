@@ -21,6 +21,7 @@ from raylm.models.load import build_meta_model, load_model
 from raylm.models.nf4 import count_original_elements, report_unquantized_weights
 from raylm.models.structure import get_decoder_blocks
 from raylm.utils.device import autocast
+from raylm.utils.dtypes import DTYPES
 from tests.models.test_families import EXPERTS, FAMILIES, _config, _model
 from tests.training.support import CPU, load_module, make_config
 
@@ -164,16 +165,20 @@ def test_gradients_are_those_of_peft_on_the_dequantized_base(
         assert (parameter.grad - expected).norm() < 1e-5 * expected.norm(), name
 
 
-@pytest.mark.parametrize("family", ["gpt_oss", "llama4_text"])
-def test_products_have_the_type_of_the_step(family: str, find_model: Callable[[str], Path], tmp_path: Path) -> None:
-    module = load_module(make_config(find_model(family), tmp_path, "training.method=qlora"), CPU, "bf16")
+@pytest.mark.parametrize(("family", "precision"), [("gpt_oss", "bf16"), ("gpt_oss", "fp16"), ("llama4_text", "bf16")])
+def test_products_have_the_type_of_the_step(
+    family: str, precision: str, find_model: Callable[[str], Path], tmp_path: Path
+) -> None:
+    module = load_module(make_config(find_model(family), tmp_path, "training.method=qlora"), CPU, precision)
     dtypes = []
     for part in module.modules():
         if isinstance(part, Nf4Matrices):
             part.register_forward_hook(lambda _, inputs, output: dtypes.append(output.dtype))
-    with autocast("bf16", CPU):
-        module(collate(SEQUENCES[:1], [np.ones(len(SEQUENCES[0]), bool)]))
-    assert dtypes == [torch.bfloat16] * 4
+    with autocast(precision, CPU):
+        loss = module(collate(SEQUENCES[:1], [np.ones(len(SEQUENCES[0]), bool)]))[0]
+    loss.backward()
+    assert dtypes == [DTYPES[precision]] * 4
+    assert all(parameter.grad.isfinite().all() for _, parameter in module.named_trainable_parameters())
 
 
 def test_routers_are_not_quantized_and_counts_do_not_change(published: Callable[[str], Path], tmp_path: Path) -> None:
