@@ -76,7 +76,7 @@ def test_the_experts_of_a_real_model_learn_and_its_export_answers(
         "optimizer": {"learning_rate": 1e-3},
     }
     (tmp_path / "run.yaml").write_text(json.dumps(config))
-    subprocess.run([sys.executable, "-m", "raylm", "train", str(tmp_path / "run.yaml")], check=True)
+    subprocess.run([sys.executable, "-m", "raylm.cli", "train", str(tmp_path / "run.yaml")], check=True)
     losses = [line["train/loss"] for line in read_metrics(tmp_path / "run") if "train/loss" in line]
     assert losses[-1] < losses[0] / 10
     base = Path(hf_hub_download(GRANITE, "config.json", local_files_only=True)).parent
