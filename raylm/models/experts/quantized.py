@@ -47,7 +47,7 @@ class Nf4Matrices(nn.Module):
         super().__init__()
         self.shape = weight.mT.shape if is_transposed else weight.shape
         self.weight = weight
-        self.register_parameter("scales", None)
+        self.scales: nn.Parameter | None = None
         self._is_transposed = is_transposed
         self._kept_experts = kept_experts
 
@@ -73,6 +73,7 @@ class Nf4Matrices(nn.Module):
 
     def dequantize(self, experts: slice, dtype: torch.dtype) -> Tensor:
         """Returns the matrices of some experts, (experts, out_features, in_features)."""
+        assert self.scales is not None, "the experts are quantized before their first use"
         codes = self.weight[experts]
         scales = self.scales[experts].float().flatten()
         blocks_shape = (len(scales), BLOCK_SIZE)
