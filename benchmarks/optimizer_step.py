@@ -149,7 +149,7 @@ def measure(name: str, named: list[tuple[str, Any]], rounds: int, device: str) -
     from raylm.optim.build import build_optimizer
 
     section = OptimizerConfig(name=name, learning_rate=1e-6, weight_decay=0.01)
-    ours = build_optimizer(named, section, head_dim=HEAD_DIM)
+    ours = build_optimizer(named, section, head_dims=[HEAD_DIM])
     theirs = library(name, named, 1e-6, 0.01)
     both = {"raylm": ours} | ({"library": theirs} if theirs else {})
     times: dict[str, list[float]] = {key: [] for key in both}

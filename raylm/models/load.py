@@ -21,6 +21,7 @@ from raylm.models.folder import has_score_head, hide_progress_bars, is_adapter, 
 from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
+from raylm.models.structure import list_head_dims
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import find_main_dtype, find_weight_files, read_headers, restore_fp32_weights
 
@@ -236,7 +237,7 @@ def select_attention(
     text_config = hf_config.get_text_config()
     traits = AttentionTraits(
         unsupported=_find_unsupported_attention(hf_config),
-        head_dim=get_head_dim(hf_config),
+        head_dim=max(list_head_dims(hf_config), default=None),
         dropout=getattr(text_config, "attention_dropout", None) or getattr(text_config, "attn_pdrop", None) or 0.0,
         precision=precision,
     )
@@ -261,17 +262,6 @@ def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]
     if getattr(hf_config.get_text_config(), "attn_logit_softcapping", None) is not None:
         unsupported |= {"sdpa", "varlen"}  # they ignore the soft-capping
     return frozenset(unsupported)
-
-
-def get_head_dim(hf_config: "PreTrainedConfig") -> int | None:
-    """Returns the size of the largest attention head, or None if the configuration does not have it."""
-    text_config = hf_config.get_text_config()
-    if "head_dim" in (text_config.per_layer_attributes or ()):  # Gemma 4
-        return max(layer.head_dim for layer in text_config.per_layer_config)
-    head_dim = getattr(text_config, "head_dim", None)
-    if head_dim is None and getattr(text_config, "num_attention_heads", None):
-        head_dim = text_config.hidden_size // text_config.num_attention_heads
-    return head_dim
 
 
 def build_meta_model(

@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precision: str) -> set[nn.Parameter]:
     """Returns the frozen weights that keep the data type of the model's files.
 
-    Autocast converts them for each product, so the results are the same. precision: that of a step; fp32 steps have no
-    autocast. Norms, biases, score heads and scaled embeddings need fp32. So do weights that PEFT adds updates to,
-    because rounding the sum would lose small updates.
+    Autocast converts matrices for each product, and `look_up_in_fp32` the rows of token embeddings, so the results are
+    the same. precision: that of a step; fp32 steps have no autocast. Norms, biases, score heads and other embeddings,
+    such as those of positions, need fp32. So do weights that PEFT adds updates to, because rounding the sum would lose
+    small updates.
     """
     if precision == "fp32":
         return set()
@@ -28,17 +29,38 @@ def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precisio
     if not unwrapped.get_output_embeddings():
         needs_fp32.update(unwrapped.score.parameters())
     for module in unwrapped.modules():
-        if isinstance(module, nn.Embedding) and (module is not embedding or _is_scaled(module)):
+        # FSDP replaces the class of a module, but not its forward pass.
+        is_plain_input = module is embedding and type(module).forward is nn.Embedding.forward
+        if isinstance(module, nn.Embedding) and not (is_plain_input or _is_scaled(module)):
             needs_fp32.add(module.weight)
-        if hasattr(module, "get_merged_weights"):  # trainable tokens
+        base_layer = getattr(module, "base_layer", None)
+        if isinstance(base_layer, nn.Embedding) or hasattr(module, "get_merged_weights"):  # LoRA, trainable tokens
             needs_fp32.add(module.base_layer.weight)
     return {weight for weight in unwrapped.parameters() if weight.ndim > 1 and not weight.requires_grad} - needs_fp32
 
 
-def _is_scaled(embedding: nn.Embedding) -> bool:
-    """Returns whether an embedding has its own forward pass, which scales. FSDP replaces the class of a module, but not
-    its forward pass."""
-    return type(embedding).forward is not nn.Embedding.forward
+def look_up_in_fp32(model: "PreTrainedModel") -> None:
+    """Makes the token embeddings of a model return fp32, whatever the data type of their tables.
+
+    Scaled embeddings, such as Gemma's and its table with rows for each layer, convert the rows before they scale them.
+    """
+    model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].float())
+    for module in model.modules():
+        if _is_scaled(module) and not isinstance(module, _Fp32Embedding):
+            module_class = type(module)
+            module.__class__ = type(module_class.__name__, (module_class, _Fp32Embedding), {})
+
+
+class _Fp32Embedding(nn.Embedding):
+    """The base class that a scaled embedding calls for its rows. A hook would get them only after the scaling."""
+
+    def forward(self, input_ids: torch.Tensor) -> torch.Tensor:
+        return super().forward(input_ids).float()
+
+
+def _is_scaled(module: nn.Module) -> bool:
+    """Returns whether a module is one of transformers' embeddings that multiply their rows by a constant."""
+    return isinstance(module, nn.Embedding) and type(module).__name__.endswith("ScaledWordEmbedding")
 
 
 def select_autocast_matrices(block: nn.Module) -> set[nn.Parameter]:

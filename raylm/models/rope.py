@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import read_config_json
+from raylm.models.structure import list_head_dims
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -48,8 +49,7 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
     if rope.type == "ntk":
         # With this base, the lowest frequency is the same as in linear scaling, and the highest does not change
         # (NTK-aware interpolation, arXiv:2309.00071, section 3.1).
-        head_dim = getattr(text_config, "head_dim", None) or text_config.hidden_size // text_config.num_attention_heads
-        dim = int(head_dim * kept.get("partial_rotary_factor", 1.0))
+        dim = int(max(list_head_dims(hf_config)) * kept.get("partial_rotary_factor", 1.0))
         theta = float(kept["rope_theta"] * rope.factor ** (dim / (dim - 2)))
         text_config.rope_parameters = {**kept, "rope_type": "default", "rope_theta": theta}
         return

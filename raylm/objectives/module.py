@@ -21,6 +21,7 @@ from raylm.models.attention.packed import WITH_PREFIXES, build_packed_arguments,
 from raylm.models.attention.state_space import find_mixers, set_seq_lengths, split_mixers
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.flops import count_step_flops, list_matrices
+from raylm.models.precision import look_up_in_fp32
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
 from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
 from raylm.objectives.base import Objective
@@ -64,10 +65,9 @@ class LossModule(nn.Module):
         self.shares_prompts = False
         """Whether the common prefix of several sequences is computed once (shared_prefix.py)."""
         self._neftune_alpha = neftune_alpha
-        embedding = unwrap_model(model).get_input_embeddings()
-        embedding.register_forward_hook(lambda *call: call[-1].float())  # frozen ones may be stored in bf16
+        look_up_in_fp32(unwrap_model(model))
         if neftune_alpha:
-            embedding.register_forward_hook(self._add_neftune_noise)
+            unwrap_model(model).get_input_embeddings().register_forward_hook(self._add_neftune_noise)
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))

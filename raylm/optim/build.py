@@ -3,6 +3,7 @@
 import fnmatch
 import importlib
 import inspect
+import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -46,17 +47,19 @@ def list_option_names(name: str) -> set[str]:
 
 
 def build_optimizer(
-    named_parameters: Iterable[tuple[str, "Parameter"]], config: OptimizerConfig, *, head_dim: int | None = None
+    named_parameters: Iterable[tuple[str, "Parameter"]], config: OptimizerConfig, *, head_dims: Sequence[int] = ()
 ) -> "Optimizer":
     """Returns an optimizer with a parameter group for each learning rate and weight decay. Matrices decay, norms and
     biases do not. Embeddings decay if `decay_embeddings` is set.
 
     named_parameters: all parameters that require gradients. Each belongs to exactly one group.
-    head_dim: rows of an attention head, which some optimizers treat as a block.
+    head_dims: the sizes of attention heads. Some optimizers treat a head as a block of rows; if the sizes differ by
+        layer, a block has their greatest common divisor, so that none has rows of two heads.
 
     Raises ConfigError if a pattern of `learning_rates` matches no parameter.
     """
     spec = get_optimizer_spec(config.name)
+    head_dim = math.gcd(*head_dims)
     unused = set(config.learning_rates)
     groups: dict[tuple[tuple[str, float], ...], list[Parameter]] = {}
     for name, parameter in named_parameters:

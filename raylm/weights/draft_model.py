@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.errors import ModelError
 from raylm.models.structure import get_decoder_blocks
 
 if TYPE_CHECKING:
@@ -17,6 +18,14 @@ def select_evenly(num_layers: int, count: int) -> tuple[int, ...]:
     if count == 1:
         return (0,)
     return tuple(round(index * (num_layers - 1) / (count - 1)) for index in range(count))
+
+
+def check_separable_layers(hf_config: "PreTrainedConfig", name: str) -> None:
+    """Raises ModelError if the decoder blocks of a model do not work without the other ones, as in Gemma 4 E4B."""
+    text_config = hf_config.get_text_config()
+    if getattr(text_config, "num_kv_shared_layers", 0) or getattr(text_config, "hidden_size_per_layer_input", 0):
+        problem = "has layers that share keys and values or an embedding table, so a draft cannot use some of them."
+        raise ModelError(name, problem, "Use a smaller model of the same family as the draft.")
 
 
 def keep_layers(model: "PreTrainedModel", layers: Sequence[int]) -> "PreTrainedModel":
@@ -42,14 +51,21 @@ def keep_layers(model: "PreTrainedModel", layers: Sequence[int]) -> "PreTrainedM
 
 
 def _copy_config_for_layers(hf_config: "PreTrainedConfig", layers: Sequence[int]) -> "PreTrainedConfig":
-    """Copies a configuration for the given layers. Selects their entries in lists with one entry per layer."""
+    """Copies a configuration for the given layers. Selects their entries in `per_layer_config`, and in lists with one
+    entry per layer."""
     config = copy.deepcopy(hf_config)
     text_config = config.get_text_config()
     total = text_config.num_hidden_layers
+    overrides = {
+        new: {key: getattr(text_config.per_layer_config[old], key) for key in text_config.per_layer_attributes or ()}
+        for new, old in enumerate(layers)
+    }
     for key, value in list(vars(text_config).items()):
         if isinstance(value, list) and len(value) == total and key != "architectures":
             setattr(text_config, key, [value[layer] for layer in layers])
     text_config.num_hidden_layers = len(layers)
+    if text_config.is_heterogeneous:
+        text_config.per_layer_config = overrides
     return config
 
 

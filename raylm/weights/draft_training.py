@@ -33,7 +33,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.locks import lock_file
-from raylm.weights.draft_model import keep_layers, select_evenly
+from raylm.weights.draft_model import check_separable_layers, keep_layers, select_evenly
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -189,6 +189,7 @@ def _make_conversation(row: dict[str, Any], messages: Sequence[dict[str, Any]]) 
 
 
 def _choose_layers(config: DistillDraftConfig, hf_config: "PreTrainedConfig") -> tuple[int, ...]:
+    check_separable_layers(hf_config, config.model)
     total = hf_config.get_text_config().num_hidden_layers
     count = config.num_layers or max(1, round(total / 8))
     if count > total:

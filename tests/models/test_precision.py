@@ -1,14 +1,19 @@
 """Data types of frozen weights."""
 
 import copy
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from peft import LoraConfig, get_peft_model
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import collate
+from raylm.models.load import load_as_stored
 from raylm.models.precision import convert_weights
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
@@ -27,12 +32,33 @@ def _model(family: str, **settings: Any) -> Any:
 @pytest.mark.parametrize("family", ["llama", "gemma3_text", "phi"])
 def test_frozen_weights_in_bf16_give_the_same_bits(family: str) -> None:
     """Gemma scales its embeddings in the data type of their weights."""
-    stored = _model(family)
+    _assert_same_bits_as_fp32(_model(family))
+
+
+def test_both_scaled_tables_of_gemma_4_stay_in_bf16(published: Callable[[str], Path]) -> None:
+    model = load_as_stored(ModelConfig(path=str(published("gemma4_e"))))
+    _assert_same_bits_as_fp32(model)
+    assert model.get_decoder().embed_tokens_per_layer.weight.dtype == torch.bfloat16
+
+
+def test_tables_of_positions_and_tables_with_adapters_are_fp32() -> None:
+    adapted = get_peft_model(
+        _model("gemma3_text", tie_word_embeddings=False), LoraConfig(target_modules=["embed_tokens"])
+    )
+    with_positions = _model("gpt2").requires_grad_(False)
+    for model in (adapted, with_positions):
+        convert_weights(model, "bf16")
+    assert adapted.get_input_embeddings().base_layer.weight.dtype == torch.float32
+    assert with_positions.transformer.wpe.weight.dtype == torch.float32
+
+
+def _assert_same_bits_as_fp32(stored: Any) -> None:
+    """Converts a model with frozen matrices for bf16 steps, and compares its loss and gradients with a copy in fp32."""
     for parameter in stored.parameters():
         parameter.requires_grad_(parameter.ndim < 2)
     full = copy.deepcopy(stored).float()
     convert_weights(stored, "bf16")
-    assert {parameter.dtype for parameter in stored.parameters() if parameter.ndim > 1} >= {torch.bfloat16}
+    assert stored.get_input_embeddings().weight.dtype == torch.bfloat16
     ids = np.arange(3, 30).astype(np.int32)
     batch = collate([ids], [np.ones(len(ids), bool)])
     found = []

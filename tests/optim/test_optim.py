@@ -35,7 +35,7 @@ def test_adamw_matches_the_algorithm_of_its_paper() -> None:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_norms_and_biases_do_not_decay(name: str) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.RMSNorm(4), torch.nn.Embedding(5, 4))
-    optimizer = build_optimizer(model.named_parameters(), OptimizerConfig(name=name, weight_decay=0.1), head_dim=2)
+    optimizer = build_optimizer(model.named_parameters(), OptimizerConfig(name=name, weight_decay=0.1), head_dims=[2])
     decays = {id(p): group["weight_decay"] for group in optimizer.param_groups for p in group["params"]}
     assert sum(len(group["params"]) for group in optimizer.param_groups) == len(list(model.parameters()))
     assert {name: decays[id(p)] for name, p in model.named_parameters()} == {

@@ -124,7 +124,7 @@ def test_eight_bit_state_matches_dynamic_quantization(name: str) -> None:
 def test_adam_mini_has_one_rate_per_head_of_queries_and_keys() -> None:
     names = ["layers.0.self_attn.q_proj.weight", "layers.0.self_attn.v_proj.weight"]
     named = [(name, torch.nn.Parameter(torch.tensor(START["layers.0.weight"]))) for name in names]
-    optimizer = build_optimizer(named, _section("adam_mini"), head_dim=2)
+    optimizer = build_optimizer(named, _section("adam_mini"), head_dims=[2, 4])
     gradients = GRADIENTS["layers.0.weight"]
     options = OPTIMIZERS["adam_mini"].options
     expected = [

@@ -57,6 +57,7 @@ class AttentionTraits:
     """Properties of the model and the run that decide which implementations work.
 
     unsupported: implementations that the class of the model does not support.
+    head_dim: size of the largest attention head.
     dropout: dropout of attention probabilities.
     precision: precision of a training step.
     """
@@ -89,6 +90,9 @@ BY_SPEED = ("flash_attention_3", "flash_attention_2", "varlen", "flex_attention"
 flash_attention_4 is a beta version, so it is only used by name."""
 FLEX_MIN_HEAD_DIM = 16
 """Limit of the kernels in PyTorch 2.13."""
+FLASH_MAX_HEAD_DIM = 256
+"""Limit of all versions of flash-attention. With larger heads, FlexAttention can need more shared memory than a GPU
+has, so `auto` uses `segments`, whose memory-efficient kernel has no such limit."""
 
 
 def check_attention(name: str, *, on_gpu: bool) -> None:
@@ -126,6 +130,8 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
 
 def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
     for name in BY_SPEED:
+        if name == "flex_attention" and (traits.head_dim or 0) > FLASH_MAX_HEAD_DIM:
+            continue
         missing = _find_missing_requirement(name, device, traits)
         if not missing:
             return name
@@ -147,8 +153,10 @@ def _find_missing_requirement(name: str, device: torch.device, traits: Attention
         return "a model class that supports it"
     if name == "flex_attention" and traits.head_dim is not None and traits.head_dim < FLEX_MIN_HEAD_DIM:
         return f"heads of {FLEX_MIN_HEAD_DIM} dimensions or more"
-    if name == "varlen" and traits.head_dim is not None and (traits.head_dim % 8 or traits.head_dim > 256):
-        return "heads whose dimension is a multiple of 8 and at most 256"
+    if spec.is_flash and traits.head_dim is not None and traits.head_dim > FLASH_MAX_HEAD_DIM:
+        return f"heads of at most {FLASH_MAX_HEAD_DIM} dimensions"
+    if name == "varlen" and traits.head_dim is not None and traits.head_dim % 8:
+        return "heads whose dimension is a multiple of 8"
     if name in ("varlen", "flex_attention") and traits.dropout:
         return "a model without attention dropout"
     return find_package_problem(spec.package, spec.module) if spec.package else ""
@@ -285,7 +293,7 @@ def _attend_causally(
 def _can_use_flash_kernel(query: Tensor, value: Tensor, mask: Tensor | None) -> bool:
     """Returns whether SDPA can use its flash-attention kernel for these tensors on a GPU."""
     has_16_bits = query.dtype != torch.float32 or torch.is_autocast_enabled("cuda")
-    has_supported_heads = query.shape[-1] == value.shape[-1] <= 256
+    has_supported_heads = query.shape[-1] == value.shape[-1] <= FLASH_MAX_HEAD_DIM
     return (
         mask is None and has_16_bits and has_supported_heads and torch.cuda.get_device_capability(query.device)[0] >= 8
     )

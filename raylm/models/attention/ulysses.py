@@ -16,6 +16,7 @@ from torch.autograd.function import FunctionCtx
 
 from raylm.errors import ModelError
 from raylm.models.attention.state_space import find_mixers
+from raylm.models.structure import list_layer_configs
 from raylm.models.vision import accepts_images
 
 if TYPE_CHECKING:
@@ -57,18 +58,18 @@ def attend_by_heads(
 def check_heads(model: "PreTrainedModel", ranks: int) -> None:
     """Raises ModelError if the layers of a model cannot be split among ranks by heads. The model needs no weights."""
     where = "training.sequence_parallel_size"
-    text_config = model.config.get_text_config()
-    heads = text_config.num_attention_heads
-    kv_heads = getattr(text_config, "num_key_value_heads", None) or heads
     if find_mixers(model) or accepts_images(model.config):
         problem = "does not support models with images, state-space layers or linear attention."
         raise ModelError(where, problem, "Remove it.")
-    if heads % ranks or (kv_heads % ranks and ranks % kv_heads):
-        raise ModelError(
-            where,
-            f"{ranks} ranks cannot evenly share the model's {heads} heads ({kv_heads} for keys and values).",
-            f"Set a divisor of {kv_heads}.",
-        )
+    for layer in list_layer_configs(model.config):
+        heads = layer.num_attention_heads
+        kv_heads = getattr(layer, "num_key_value_heads", None) or heads
+        if heads % ranks or (kv_heads % ranks and ranks % kv_heads):
+            raise ModelError(
+                where,
+                f"{ranks} ranks cannot evenly share the model's {heads} heads ({kv_heads} for keys and values).",
+                f"Set a divisor of {kv_heads}.",
+            )
 
 
 def _exchange(states: Tensor, group: dist.ProcessGroup) -> Tensor:

@@ -15,6 +15,7 @@ from raylm.errors import first_line
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.attention.state_space import find_mixers
 from raylm.models.load import build_meta_model, select_attention
+from raylm.models.structure import list_layer_configs
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.roles import make_teacher_use
 from raylm.utils.formatting import format_gib
@@ -130,8 +131,8 @@ def compute_upper_bound(config: TrainConfig, model: "PreTrainedModel", *, is_pla
         activations *= _UNPLANNED_FACTOR
     activations += tokens**2 * _BYTES_PER_TOKEN_PAIR
     if _has_explicit_scores(model):
-        text_config = model.config.get_text_config()
-        heads = text_config.num_hidden_layers * text_config.num_attention_heads
+        heads_per_layer = max(layer.num_attention_heads for layer in list_layer_configs(model.config))
+        heads = model.config.get_text_config().num_hidden_layers * heads_per_layer
         activations += heads * tokens * config.data.max_seq_len * _BYTES_PER_SCORE
     logits = min(tokens, _LOSS_CHUNK_TOKENS) * model.config.get_text_config().vocab_size
     parameters = model.num_parameters()
@@ -159,13 +160,13 @@ def _stores_masks(config: TrainConfig, model: "PreTrainedModel") -> bool:
     it calls no such kernel, and the planner sees all tensors."""
     if _has_explicit_scores(model):
         return False
-    window = getattr(model.config.get_text_config(), "sliding_window", None) or math.inf
+    window = min(getattr(layer, "sliding_window", None) or math.inf for layer in list_layer_configs(model.config))
     return config.objective.is_online or window < config.data.max_seq_len
 
 
 def _find_unplanned_part(config: TrainConfig, model: "PreTrainedModel", *, has_segments_on_gpu: bool) -> str:
     """Returns the part of a run whose activations the planner does not count, or an empty string."""
-    if find_mixers(model):  # their memory depends on the installed kernels
+    if find_mixers(model.get_decoder()):  # their memory depends on the installed kernels
         return "state-space layers"
     if config.training.vision_tower and get_vision_modules(model):
         return "a trained vision tower"

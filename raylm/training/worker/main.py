@@ -13,7 +13,7 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
-from raylm.models.load import get_head_dim
+from raylm.models.structure import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule
@@ -158,7 +158,9 @@ def run_worker(
         return build_strategy(
             config,
             module,
-            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=get_head_dim(module.model.config)),
+            lambda trainable: build_optimizer(
+                trainable, config.optimizer, head_dims=list_head_dims(module.model.config)
+            ),
             device,
             precision=precision,
             world_size=world_size,

@@ -65,7 +65,8 @@ def losses(
 
 def strategy_of(config: TrainConfig, world_size: int) -> Any:
     """Returns the strategy of a configuration, with its model."""
-    from raylm.models.load import get_head_dim, load_model
+    from raylm.models.load import load_model
+    from raylm.models.structure import list_head_dims
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
     from raylm.training.strategies.registry import build_strategy
@@ -75,7 +76,7 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
     return build_strategy(
         config,
         module,
-        lambda named: build_optimizer(named, config.optimizer, head_dim=get_head_dim(module.model.config)),
+        lambda named: build_optimizer(named, config.optimizer, head_dims=list_head_dims(module.model.config)),
         device,
         precision="fp32",
         world_size=world_size,
