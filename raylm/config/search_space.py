@@ -67,7 +67,7 @@ class DimensionConfig(BaseConfig):
     log_integers: IntegerRange | None = None
     """[low, high]: integers with a uniform distribution of the logarithm, both ends included."""
     suggested: Literal[True] | None = None
-    """Use the range that raylm suggests for the chosen optimizer. Only for `optimizer.learning_rate`."""
+    """Use the range that raylm suggests for the chosen optimizer and method. Only for `optimizer.learning_rate`."""
     points: Annotated[int, Field(ge=2)] | None = None
     """Number of values that a grid search takes from a range, ends included."""
     when: DottedSettings = {}

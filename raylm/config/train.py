@@ -11,10 +11,11 @@ from raylm.config.base import BaseConfig, ValueT
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
-from raylm.config.objective import LABELED, PAIRS, SUPERVISED, ObjectiveConfig
+from raylm.config.objective import LABELED, OBJECTIVES, PAIRS, SUPERVISED, ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
+    BASE_LEARNING_RATE,
     METHODS,
     CheckpointConfig,
     DeepspeedConfig,
@@ -28,6 +29,18 @@ from raylm.config.trainer import (
     ScheduleConfig,
     TrainerConfig,
 )
+
+
+def get_default_learning_rate(method: str, objective: str) -> float:
+    """Returns the default of `optimizer.learning_rate` for values of `training.method` and `objective.name`.
+
+    Preference and online objectives keep the low rate with adapters too. They should move the model only a little, and
+    are usually run at a tenth of the rate of supervised training, or less.
+    """
+    spec = OBJECTIVES[objective]
+    if spec.row_kind == SUPERVISED or spec.scores:
+        return METHODS[method].learning_rate
+    return BASE_LEARNING_RATE
 
 
 def _make_section_rule(section: str, setting: str, *users: str) -> "Rule":
@@ -241,6 +254,15 @@ class TrainConfig(BaseConfig):
         return values
 
     @model_validator(mode="after")
+    def apply_default_learning_rate(self) -> Self:
+        """The rate stays unset for pydantic, so that overrides of the method select their own default."""
+        if not self.has_learning_rate:
+            values = {**dict(self.optimizer), "learning_rate": self.default_learning_rate}
+            optimizer = OptimizerConfig.model_construct(self.optimizer.model_fields_set, **values)
+            object.__setattr__(self, "optimizer", optimizer)  # the fields are frozen
+        return self
+
+    @model_validator(mode="after")
     def check_rules(self) -> Self:
         for setting, excluded, reason in EXCLUSIONS:
             if self._has(setting) and self._has(excluded):
@@ -261,6 +283,16 @@ class TrainConfig(BaseConfig):
     def method(self) -> MethodSpec:
         """Properties of `training.method`."""
         return METHODS[self.training.method]
+
+    @property
+    def has_learning_rate(self) -> bool:
+        """Whether `optimizer.learning_rate` was set. Otherwise, it is `default_learning_rate`."""
+        return "learning_rate" in self.optimizer.model_fields_set
+
+    @property
+    def default_learning_rate(self) -> float:
+        """Default of `optimizer.learning_rate` for the method and the objective."""
+        return get_default_learning_rate(self.training.method, self.objective.name)
 
     @property
     def lora_or_default(self) -> LoraConfig:

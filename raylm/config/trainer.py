@@ -13,6 +13,8 @@ from raylm.config.migration import refuse_former_metric
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
+BASE_LEARNING_RATE = 2e-5
+"""Default learning rate of full fine-tuning."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,20 +25,22 @@ class MethodSpec:
     merges: its changes are added to the base weights for the export.
     quantized: the frozen weights are stored as NF4; the export adds the changes to the original weights.
     freezes: supports `training.freeze`.
+    learning_rate: default of `optimizer.learning_rate`, for supervised training with AdamW.
     """
 
     adapter: bool = False
     merges: bool = False
     quantized: bool = False
     freezes: bool = False
+    learning_rate: float = BASE_LEARNING_RATE
 
 
 METHODS = {
     "full": MethodSpec(freezes=True),
-    "lora": MethodSpec(adapter=True, merges=True),
-    "qlora": MethodSpec(adapter=True, merges=True, quantized=True),
+    "lora": MethodSpec(adapter=True, merges=True, learning_rate=2e-4),
+    "qlora": MethodSpec(adapter=True, merges=True, quantized=True, learning_rate=2e-4),
     "lisa": MethodSpec(freezes=True),
-    "trainable_tokens": MethodSpec(merges=True),
+    "trainable_tokens": MethodSpec(merges=True, learning_rate=1e-3),
 }
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
@@ -157,8 +161,10 @@ class OptimizerConfig(BaseConfig):
 
     name: str = "adamw"
     """Name of the optimizer; `raylm optim list` prints all."""
-    learning_rate: float = Field(2e-5, gt=0)
-    """Peak learning rate."""
+    learning_rate: float = Field(BASE_LEARNING_RATE, gt=0)
+    """Peak learning rate. The default depends on `training.method`: 2e-4 for `lora` and `qlora`, and 1e-3 for
+    `trainable_tokens`, except with preference and online objectives (docs/training.md). A resumed run keeps its rate
+    unless you set one."""
     weight_decay: float = Field(0.0, ge=0)
     """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
     decay_embeddings: bool = True

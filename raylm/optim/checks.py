@@ -1,8 +1,12 @@
 """Checks whether an optimizer supports the other settings of a run."""
 
+import logging
+
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, supports_strategy
+from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, suggest_learning_rates, supports_strategy
+
+logger = logging.getLogger(__name__)
 
 
 def check_optimizer_use(config: TrainConfig) -> None:
@@ -55,3 +59,17 @@ def check_optimizer_use(config: TrainConfig) -> None:
         if interval % hessian_interval:
             problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={hessian_interval}"
             raise ConfigError("lisa.interval_steps", f"{problem}: blocks would start without an estimate.")
+
+
+def warn_about_default_learning_rate(config: TrainConfig) -> None:
+    """Logs a warning if the default learning rate is used with an optimizer that needs other rates than AdamW."""
+    name = config.optimizer.name
+    default = config.default_learning_rate
+    rates = suggest_learning_rates(name, default)
+    if not config.has_learning_rate and rates != suggest_learning_rates("adamw", default):
+        logger.warning(
+            "The default learning rate, %g, is for adamw. For %s, set optimizer.learning_rate between %g and %g.",
+            default,
+            name,
+            *rates,
+        )

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from raylm.config.trainer import BASE_LEARNING_RATE
 from raylm.errors import ConfigError, suggest_name
 
 
@@ -13,7 +14,7 @@ class OptimizerSpec:
     factory: "package.module:attribute", imported on use.
     source: publication of the update rule.
     options: keyword arguments, with the defaults of `source`.
-    learning_rates: suggested range of the peak learning rate for fine-tuning.
+    learning_rates: suggested range of the peak learning rate for full fine-tuning.
     decay: "decoupled", or "L2" if it is added to the gradient.
     state: numbers per weight of a matrix, in fp32 unless noted.
     eight_bit: number of 8-bit tensors in the state.
@@ -325,6 +326,14 @@ def get_optimizer_spec(name: str) -> OptimizerSpec:
     if name not in OPTIMIZERS:
         raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(name, OPTIMIZERS))
     return OPTIMIZERS[name]
+
+
+def suggest_learning_rates(name: str, default_learning_rate: float) -> tuple[float, float]:
+    """Returns the range of learning rates of an optimizer, scaled like the default rate of a run: ten times higher for
+    LoRA than for full fine-tuning. Raises ConfigError for an unknown name."""
+    factor = default_learning_rate / BASE_LEARNING_RATE
+    low, high = (float(f"{rate * factor:.6g}") for rate in get_optimizer_spec(name).learning_rates)
+    return low, high
 
 
 def supports_strategy(name: str, strategy: str) -> bool:

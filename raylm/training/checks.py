@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, DataError, suggest_name
+from raylm.optim.checks import warn_about_default_learning_rate
 from raylm.runs.run_dir import check_run_dir
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.utils.cluster import check_address
@@ -40,6 +41,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
 
     check_optimizer(config.optimizer)
+    warn_about_default_learning_rate(config)
     model = config.model
     model_config = check_models(config)
     if config.training.compile:

@@ -136,6 +136,18 @@ def pin_dates(config: TrainConfig, fingerprint: Mapping[str, Any], *, now: datet
     return config.model_copy(update={"data": config.data.model_copy(update=changes)})
 
 
+def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig:
+    """Sets `optimizer.learning_rate` to that of the earlier run, unless the user set it. The default may be another one
+    than when the run started.
+
+    fingerprint: that of the earlier run. Empty for a new run.
+    """
+    if config.has_learning_rate or "optimizer" not in fingerprint:
+        return config
+    optimizer = config.optimizer.model_copy(update={"learning_rate": fingerprint["optimizer"]["learning_rate"]})
+    return config.model_copy(update={"optimizer": optimizer})
+
+
 def _pin_until(source: SourceConfig, until: datetime) -> SourceConfig:
     if source.until or not is_recorded(source):
         return source

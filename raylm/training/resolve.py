@@ -32,7 +32,7 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.fingerprint import pin_dates
+from raylm.training.fingerprint import pin_dates, pin_learning_rate
 from raylm.training.resume import find_origin, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
@@ -73,7 +73,9 @@ def resolve(config: TrainConfig, *, now: datetime | None = None, needs_weights: 
     run = RunDir(Path(config.run.dir), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
-    config = pin_dates(config, read_earlier_fingerprint(config, run), now=now or datetime.now(UTC))
+    earlier_fingerprint = read_earlier_fingerprint(config, run)
+    config = pin_dates(config, earlier_fingerprint, now=now or datetime.now(UTC))
+    config = pin_learning_rate(config, earlier_fingerprint)
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)

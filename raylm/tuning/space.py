@@ -6,14 +6,19 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.config.objective import OBJECTIVES
 from raylm.config.search_space import DimensionConfig
+from raylm.config.train import get_default_learning_rate
+from raylm.config.trainer import BASE_LEARNING_RATE, METHODS
 from raylm.errors import ConfigError
-from raylm.optim.registry import get_optimizer_spec
+from raylm.optim.registry import suggest_learning_rates
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
 Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
+_METHOD_KEY = "training.method"
+_OBJECTIVE_KEY = "objective.name"
 MAX_GRID = 100_000
 
 
@@ -33,7 +38,9 @@ def sort_keys(space: Space) -> list[str]:
 
 def _find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     keys = {key for dimension in alternatives for key in dimension.when}
-    return keys | ({OPTIMIZER_KEY} if any(dimension.suggested for dimension in alternatives) else set())
+    if any(dimension.suggested for dimension in alternatives):
+        keys |= {OPTIMIZER_KEY, _METHOD_KEY, _OBJECTIVE_KEY}
+    return keys
 
 
 def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], JsonValue]) -> Settings:
@@ -51,17 +58,26 @@ def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, Di
 
 def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
     """Returns the first dimension whose conditions are met, or None. A suggested range is replaced by that of the
-    optimizer. Raises ConfigError for an unknown optimizer."""
+    optimizer for the method. Raises ConfigError for an unknown optimizer."""
     for dimension in alternatives:
         if all(
             values.get(key) in (wanted if isinstance(wanted, list | tuple) else [wanted])
             for key, wanted in dimension.when.items()
         ):
             if dimension.suggested:
-                rates = get_optimizer_spec(str(values.get(OPTIMIZER_KEY))).learning_rates
+                rates = suggest_learning_rates(str(values.get(OPTIMIZER_KEY)), _find_default_rate(values))
                 return DimensionConfig(loguniform=rates, points=dimension.points)
             return dimension
     return None
+
+
+def _find_default_rate(values: Mapping[str, Any]) -> float:
+    """Returns the default learning rate for flat settings. Unknown names are reported when a trial is validated."""
+    method = str(values.get(_METHOD_KEY))
+    objective = str(values.get(_OBJECTIVE_KEY, "sft"))
+    if method in METHODS and objective in OBJECTIVES:
+        return get_default_learning_rate(method, objective)
+    return BASE_LEARNING_RATE
 
 
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:

@@ -64,6 +64,17 @@ def test_suggested_rates_depend_on_the_optimizer() -> None:
         assert [point["optimizer.learning_rate"] for point in points] == list(row.learning_rates)
 
 
+def test_suggested_rates_follow_the_default_of_the_method() -> None:
+    space = {
+        "optimizer.learning_rate": {"suggested": True, "points": 2},
+        "training.method": {"choice": ["full", "lora"]},
+    }
+    grid = sweep(space, search="grid").space
+    for objective, with_lora in (("sft", [1e-5, 1e-3]), ("dpo", [1e-6, 1e-4])):
+        points = build_grid(grid, {"optimizer.name": "adamw", "objective.name": objective})
+        assert [point["optimizer.learning_rate"] for point in points] == [1e-6, 1e-4, *with_lora]
+
+
 @pytest.mark.parametrize(
     ("dimension", "expected"),
     [
