@@ -1,0 +1,108 @@
+"""The sizes of published models as the content of config.json, and their planned memory. Nothing has weights."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from raylm.config.train import TrainConfig
+from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
+from raylm.training.planning.meta_module import build_meta_module
+
+Settings = dict[str, Any]
+GIB = 2**30
+
+
+def _describe_text(vocab: int, hidden: int, mlp: int, layers: int, heads: int, kv_heads: int, head: int) -> Settings:
+    return {
+        "vocab_size": vocab,
+        "hidden_size": hidden,
+        "intermediate_size": mlp,
+        "num_hidden_layers": layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": kv_heads,
+        "head_dim": head,
+        "dtype": "bfloat16",
+    }
+
+
+def _describe_qwen_3_5(text: Settings, tower: Settings, *, value_heads: int, is_tied: bool) -> Settings:
+    tying = {"tie_word_embeddings": is_tied}
+    return {
+        "model_type": "qwen3_5",
+        "text_config": text | tying | {"linear_num_value_heads": value_heads, "linear_num_key_heads": 16},
+        "vision_config": tower | {"out_hidden_size": text["hidden_size"]},
+        **tying,
+    }
+
+
+def _describe_gemma_4(text: Settings, **settings: Any) -> Settings:
+    """Every sixth layer has full attention with heads of 512 dimensions, which is the default of transformers."""
+    text_config = text | settings | {"final_logit_softcapping": 30.0}
+    return {"model_type": "gemma4", "text_config": text_config, "vision_config": {}}
+
+
+CONFIGS = {
+    "meta-llama/Llama-3.1-8B-Instruct": {"model_type": "llama", **_describe_text(128256, 4096, 14336, 32, 32, 8, 128)},
+    "Qwen/Qwen3-30B-A3B": {
+        "model_type": "qwen3_moe",
+        **_describe_text(151936, 2048, 6144, 48, 32, 4, 128),
+        "num_experts": 128,
+        "num_experts_per_tok": 8,
+        "moe_intermediate_size": 768,
+    },
+    "openai/gpt-oss-20b": {
+        "model_type": "gpt_oss",
+        **_describe_text(201088, 2880, 2880, 24, 64, 8, 64),
+        "num_local_experts": 32,
+        "quantization_config": {"quant_method": "mxfp4"},
+    },
+    "google/gemma-4-E4B-it": _describe_gemma_4(
+        _describe_text(262144, 2560, 10240, 42, 8, 2, 256), num_kv_shared_layers=18
+    ),
+    "google/gemma-4-26B-A4B-it": _describe_gemma_4(
+        _describe_text(262144, 2816, 2112, 30, 16, 8, 256),
+        enable_moe_block=True,
+        num_experts=128,
+        top_k_experts=8,
+        moe_intermediate_size=704,
+        attention_k_eq_v=True,
+        num_global_key_value_heads=2,
+        hidden_size_per_layer_input=0,
+    ),
+    "Qwen/Qwen3.5-4B": _describe_qwen_3_5(
+        _describe_text(248320, 2560, 9216, 32, 16, 4, 256),
+        {"depth": 24, "hidden_size": 1024, "intermediate_size": 4096},
+        value_heads=32,
+        is_tied=True,
+    ),
+    "Qwen/Qwen3.5-27B": _describe_qwen_3_5(
+        _describe_text(248320, 5120, 17408, 64, 24, 4, 256),
+        {"depth": 27, "hidden_size": 1152, "intermediate_size": 4304},
+        value_heads=48,
+        is_tied=False,
+    ),
+}
+
+
+def write_config(name: str, folder: Path) -> Path:
+    """Writes the config.json of a model of CONFIGS into a folder, and returns the folder."""
+    (folder / "config.json").write_text(json.dumps(CONFIGS[name]))
+    return folder
+
+
+def plan_memory(config: TrainConfig) -> Memory:
+    """Returns the memory of a GPU for a full packed sequence in bf16, in which every token has a label."""
+    module, _ = build_meta_module(config, "bf16")
+    tokens = config.micro_batch_tokens
+    (memory,) = estimate_memory_by_strategy(
+        module,
+        config,
+        tokens=tokens,
+        loss_tokens=tokens,
+        sequences=1,
+        precision="bf16",
+        on_gpu=True,
+        limit_bytes=0,
+        alternatives=(),
+    )
+    return memory
