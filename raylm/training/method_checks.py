@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.experts.products import find_experts
+from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
-from raylm.models.lora.targets import resolve_expert_rank
-from raylm.models.nf4 import check_bitsandbytes, check_quantizable
+from raylm.models.lora.targets import resolve_expert_rank, select_targets
+from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import get_optimizer_spec
@@ -49,11 +50,23 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         _check_expert_adapters(config, model)
         if method.quantized:
             check_quantizable(model)
+            report_unquantized_weights(model)
+        if quantization_config:
+            _check_targets_of_quantized_base(config, model)
     if has_patterns or (method.adapter and config.lora_or_default.adapter):
         model = prepare_model(model, config)
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
+
+
+def count_quantized_expert_weights(config: TrainConfig) -> int:
+    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
+    ModelError."""
+    if not config.method.quantized:
+        return 0
+    model = build_meta_model(config.model)
+    return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
 
 
 def warn_about_lisa_with_deepspeed(config: TrainConfig) -> None:
@@ -123,3 +136,13 @@ def _check_quantized_base(config: TrainConfig, quantization_config: dict[str, An
         )
     merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
     logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
+
+
+def _check_targets_of_quantized_base(config: TrainConfig, model: "PreTrainedModel") -> None:
+    """Raises ModelError if PEFT would get a 4-bit linear module as a parameter, whose packed shape it would adapt."""
+    targets = select_targets(model, config.lora_or_default, vision_tower=config.training.vision_tower)
+    weights = sorted(name for name in targets.parameter_names if name.endswith(".weight"))
+    if weights:
+        problem = f"is quantized, and PEFT cannot adapt its {weights[0].removesuffix('.weight')}."
+        remedy = "Use the original model, or list only modules of attention in lora.target_modules."
+        raise ModelError(config.model.path, problem, remedy)

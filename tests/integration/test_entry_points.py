@@ -97,6 +97,7 @@ CONFIGURATIONS = {
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
     "experts_dpo": Configuration("pairs", {**EXPERTS, "objective.name": "dpo"}),
+    "experts_qlora": Configuration("answers", {**EXPERTS, "training.method": "qlora"}),
     "experts_grpo": Configuration(
         "prompts",
         {**ONLINE, **EXPERTS, "rollout.rewards": "FOLDER/user.py:vowels"},
