@@ -31,6 +31,9 @@ _GROUP_SIZES = (128, 64, 32)
 _LARGEST = {"fp8": 448.0, "int8": 127.0, "int4": 7.5}
 _SMALLEST_SCALE = 2.0**-24
 """The smallest positive number of fp16. With a scale of 0, a row of zeros would become NaN."""
+_KEPT_IN_LINEAR_ATTENTION = {"qwen3_5_text": ("conv1d", "in_proj_a", "in_proj_b")}
+"""Model types whose linear attention is supported -> its layers that are not quantized. The two gates of Qwen 3.5 have
+one row for each head, which is too few for vLLM's 4-bit kernels. vLLM fuses them, so both must be stored alike."""
 _OTHER_TOOL = "Serve it as it is, or use llm-compressor."
 
 
@@ -159,16 +162,22 @@ def unpack_int4(packed: Tensor) -> Tensor:
 
 
 def _find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
-    """Returns the linear layers of the blocks of the text decoder, by name."""
-    problem = "has experts, convolutions or other layers that cannot be quantized yet."
+    """Returns the linear layers of the blocks of the text decoder that are quantized, by name."""
+    problem = "has convolutions or other layers that cannot be quantized yet."
     try:
         blocks = get_decoder_blocks(model.get_decoder() if get_vision_modules(model) else model)
     except ModelError:
         raise ModelError(model.name_or_path, problem, _OTHER_TOOL) from None
     prefix = next(name for name, module in model.named_modules() if module is blocks)
-    layers = {name: module for name, module in blocks.named_modules(prefix=prefix) if isinstance(module, nn.Linear)}
-    classes = {type(layer) for layer in layers.values()}
-    if classes != {nn.Linear} or any(weight.ndim > 2 for weight in blocks.parameters()):
+    kept = _KEPT_IN_LINEAR_ATTENTION.get(model.config.get_text_config().model_type, ())
+    modules = {name: module for name, module in blocks.named_modules(prefix=prefix) if not name.endswith(kept)}
+    layers = {name: module for name, module in modules.items() if isinstance(module, nn.Linear)}
+    with_3d_weights = [
+        name for name, module in modules.items() if any(weight.ndim > 2 for weight in module.parameters(recurse=False))
+    ]
+    if any("experts" in name for name in with_3d_weights):
+        raise ModelError(model.name_or_path, "has experts, which cannot be quantized yet.", _OTHER_TOOL)
+    if with_3d_weights or {type(layer) for layer in layers.values()} != {nn.Linear}:
         raise ModelError(model.name_or_path, problem, _OTHER_TOOL)
     return layers
 

@@ -29,6 +29,7 @@ from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
+from tests.published import build_published
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -108,7 +109,7 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
-@pytest.mark.parametrize("family", ["llama", "smolvlm"])
+@pytest.mark.parametrize("family", ["llama", "smolvlm", "qwen3_5"])
 def test_vllm_generates_with_each_type_that_a_server_accepts(
     family: str, kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +117,8 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     model = tmp_path / "model"
     if family == "llama":
         build_tiny_model(model, hidden_size=128)
+    elif family == "qwen3_5":
+        build_published(family, model)
     else:
         build_model(model)
     data = tmp_path / "rows.json"
@@ -236,6 +239,14 @@ def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
         check_quantization("model", str(tmp_path), use_gpu=False)
     with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
         load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
+
+
+def test_mxfp4_needs_amx_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"quantization_config": {"quant_method": "mxfp4"}}))
+    monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
+    check_quantization("model", str(tmp_path), use_gpu=True)
+    with pytest.raises(ModelError, match="needs a CPU with AMX"):
+        check_quantization("model", str(tmp_path), use_gpu=False)
 
 
 def _read(path: Path) -> str:

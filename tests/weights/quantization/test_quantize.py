@@ -22,6 +22,7 @@ from raylm.evaluation import folder_loss
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import list_model_files
 from raylm.weights.quantization import quantize
+from tests.published import compare_with_base, read_tensors
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
 from tests.vision_models import TEXT, build_vision_model
@@ -124,6 +125,47 @@ def test_ignore_also_fits_the_names_that_vllm_gives_to_layers(tmp_path: Path) ->
     assert {name: any(match_name(name, pattern) for pattern in ignore) for name in is_ignored} == is_ignored
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(("name", "kind"), [("qwen3_5", "int4"), ("qwen3_5", "fp8"), ("qwen3_5_one_file", "int8")])
+def test_qwen_3_5_keeps_its_gates_its_fp32_tensors_its_tower_and_mtp(
+    name: str, kind: str, published: Callable[[str], Path], tmp_path: Path
+) -> None:
+    from compressed_tensors.utils.match import match_name
+
+    data = _write_rows(tmp_path / "rows.jsonl", [{"text": f"row number {number}"} for number in range(20)])
+    raylm.quantize(published(name), tmp_path / kind, kind, data if kind == "int4" else None)
+    layers = {key.removesuffix(".weight_scale") for key in read_tensors(tmp_path / kind) if key.endswith("_scale")}
+    assert {layer.removeprefix("model.language_model.layers.") for layer in layers} == {
+        *(f"0.linear_attn.{part}" for part in ("in_proj_qkv", "in_proj_z", "out_proj")),
+        *(f"1.self_attn.{part}_proj" for part in "qkvo"),
+        *(f"{block}.mlp.{part}_proj" for block in "01" for part in ("gate", "up", "down")),
+    }
+    differences = compare_with_base(published(name), tmp_path / kind)
+    assert {key.rpartition(".")[0] for keys in differences.values() for key in keys} == layers
+    ignore = json.loads((tmp_path / kind / "config.json").read_text())["quantization_config"]["ignore"]
+    block = "language_model.model.layers.0.linear_attn"
+    is_ignored = {
+        f"{block}.in_proj_a": True,
+        f"{block}.in_proj_b": True,
+        f"{block}.in_proj_qkv": False,
+        f"{block}.in_proj_z": False,
+        "mtp.fc": True,
+        "mtp.layers.0.mlp.down_proj": True,
+        "visual.blocks.0.attn.qkv": True,
+    }
+    assert {layer: any(match_name(layer, pattern) for pattern in ignore) for layer in is_ignored} == is_ignored
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["qwen3_5_moe", "gpt_oss"])
+def test_published_experts_are_refused(
+    name: str, published: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    with pytest.raises(ModelError, match="has experts, which cannot be quantized"):
+        raylm.quantize(published(name), tmp_path / "int8", "int8")
+
+
 def _quantized(folder: Path) -> Path:
     return Path(raylm.quantize(build_tiny_model(folder.with_name("original")), folder, "int8").folder)
 
@@ -152,6 +194,7 @@ def _with_pooling(folder: Path) -> Path:
         (_with_nan, "not finite"),
         (_with_pooling, "sentence-transformers"),
         (lambda folder: _text_model(folder, "mixtral", num_local_experts=2), "has experts"),
+        (lambda folder: _text_model(folder, "lfm2", layer_types=["conv", "full_attention"]), "has convolutions"),
     ],
 )
 def test_a_model_that_cannot_be_quantized_leaves_no_files(
