@@ -2,7 +2,8 @@
 
 GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
 every device, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
-per weight, or four for a file in f32.
+per weight, or four for a file in f32. FP8 and MXFP4 files use the same cache (dequantize.py), but servers read the
+originals.
 """
 
 import contextlib
@@ -14,10 +15,12 @@ import logging
 import math
 import os
 import re
+import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -25,7 +28,7 @@ from raylm.errors import ModelError
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
-from raylm.utils.locks import lock_file, work_folder
+from raylm.utils.locks import is_locked, lock_file, work_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -42,9 +45,7 @@ old folders are not reused."""
 _INDEX = "model.safetensors.index.json"
 _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
-_MODEL_FILES = (
-    "*.safetensors",
-    "*.safetensors.index.json",
+SMALL_FILES = (
     "*config.json",
     "verify.json",
     "added_tokens.json",
@@ -56,6 +57,8 @@ _MODEL_FILES = (
     "*.model",
     "vocab.*",
 )
+"""Patterns for the files of a model other than its weights and its code."""
+_MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,13 +100,25 @@ def resolve_model_folder(path: str, revision: str | None = None, *, needs_weight
     location = locate_model(path, needs_weights=needs_weights)
     if location.kind != "gguf":
         return location.path
-    target = get_user_cache() / f"{Path(location.path).stem}-{digest_file(Path(location.path))[:12]}-{_CONVERSION}"
+    file = Path(location.path)
+    return str(convert_once(f"{file.stem}-{digest_file(file)[:12]}-{_CONVERSION}", partial(_convert_gguf, file)))
+
+
+def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
+    """Returns the folder `name` of the user's cache. Waits while another process converts the same model.
+
+    convert: called with the folder if it does not exist. Must write into a `work_folder`, and rename the result.
+    """
+    cache = get_user_cache()
+    target = cache / name
+    for work in cache.glob(".*.[0-9]*"):  # of any model, because that of a killed conversion may never be used again
+        if not is_locked(cache / "locks" / work.stem.removeprefix(".")):
+            shutil.rmtree(work, ignore_errors=True)
     if not target.is_dir():
-        # Waits while another process converts it.
-        with lock_file(get_user_cache() / "locks" / target.name, wait_s=math.inf):
+        with lock_file(cache / "locks" / name, wait_s=math.inf):
             if not target.is_dir():
-                _convert_gguf(Path(location.path), target)
-    return str(target)
+                convert(target)
+    return target
 
 
 def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
@@ -228,9 +243,23 @@ def list_code_files(folder: Path) -> set[Path]:
     return files
 
 
-def read_config_json(model: str) -> dict[str, Any]:
+def list_small_files(folder: Path) -> list[Path]:
+    """Returns the files of a model other than its weights: configuration, tokenizer, chat templates and code."""
+    paths = [path for path in (*list_model_files(folder), *list_code_files(folder)) if ".safetensors" not in path.name]
+    return [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
+
+
+def copy_model_files(source: Path, target: Path) -> None:
+    """Copies the files of `list_small_files` into the folder `target`."""
+    for file in list_small_files(source):
+        copy = target / file.relative_to(source)
+        copy.parent.mkdir(exist_ok=True)  # further chat templates have a folder
+        shutil.copyfile(file, copy)
+
+
+def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     """Returns the content of config.json of a folder or hub model; empty if there is none."""
-    return read_json(Path(fetch_model_files(["config.json"], model)) / "config.json")
+    return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
 
 
 def read_json(file: Path) -> dict[str, Any]:

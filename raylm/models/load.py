@@ -17,12 +17,20 @@ from torch.overrides import TorchFunctionMode
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
+from raylm.models.dequantize import describe_converted
 from raylm.models.folder import has_score_head, hide_progress_bars, is_adapter, read_json, resolve_model_folder
 from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.vision import accepts_images
-from raylm.models.weight_files import find_main_dtype, find_weight_files, read_headers, restore_fp32_weights
+from raylm.models.weight_files import (
+    find_main_dtype,
+    find_weight_files,
+    is_converted,
+    read_headers,
+    resolve_weights_folder,
+    restore_fp32_weights,
+)
 
 if TYPE_CHECKING:
     from transformers import (
@@ -35,7 +43,8 @@ if TYPE_CHECKING:
 
 
 def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
-    """Returns the transformers configuration of a model. Raises ModelError."""
+    """Returns the transformers configuration of a model; for FP8 and MXFP4 files, that of their bf16 form. Raises
+    ModelError."""
     from transformers import AutoConfig
 
     folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
@@ -49,6 +58,7 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
         raise _make_load_error(config.path, error) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
+    describe_converted(hf_config)
     if config.rope is not None:
         scale_rope(hf_config, config.rope, config.path)
     return hf_config
@@ -219,8 +229,10 @@ def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dt
     """Returns the data type of most bytes in the files of a model.
 
     download: download the weights of a hub model. If this machine has no weights, returns the type that config.json
-        names, or fp32.
+        names, or fp32. Without it, FP8 and MXFP4 files are not converted, and count as bf16.
     """
+    if not download and is_converted(config):
+        return torch.bfloat16
     dtype = find_main_dtype(read_headers(find_weight_files(config, download=download)))
     if dtype is not None:
         return dtype
@@ -374,7 +386,7 @@ def _from_pretrained(
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
     try:
         # With a progress bar, because it can download the model.
-        folder = resolve_model_folder(model_config.path, model_config.revision)
+        folder = resolve_weights_folder(model_config)
         with contextlib.ExitStack() as stack:
             stack.enter_context(hide_progress_bars())
             if is_compressed:  # this library has no switch for its progress bar
@@ -389,6 +401,9 @@ def _from_pretrained(
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
     model = loaded[0] if options.get("output_loading_info") else loaded
+    # Adapters name this as their base. It must not be a converted folder, which only this machine has.
+    model.name_or_path = resolve_model_folder(model_config.path, model_config.revision)
+    model.config.name_or_path = model.name_or_path
     restore_fp32_weights(model, read_headers(find_weight_files(model_config, download=False)))
     if is_compressed:
         decompress_on_call(model)

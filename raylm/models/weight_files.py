@@ -11,13 +11,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
-from raylm.models.folder import read_json, resolve_model_folder
+from raylm.errors import ModelError, first_line
+from raylm.models.dequantize import check_convertible, convert_to_bf16, needs_conversion
+from raylm.models.folder import SMALL_FILES, read_config_json, read_json, resolve_model_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -61,7 +63,47 @@ def list_weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted(set(names))]
 
 
+def is_converted(config: ModelConfig) -> bool:
+    """Returns whether a model is published in FP8 or MXFP4, so that transformers reads its bf16 form. Reads only its
+    configuration."""
+    return needs_conversion(_read_config_json(config))
+
+
+def check_conversion(config: ModelConfig) -> None:
+    """Raises ModelError if a model has an unknown variant of FP8 or MXFP4. Neither downloads nor reads weights."""
+    if is_converted(config):
+        check_convertible(_read_config_json(config), find_original_files(config, download=False), config.path)
+
+
+def resolve_weights_folder(config: ModelConfig) -> str:
+    """Returns the folder or hub id from which the weights of a model are loaded for training and for changing them.
+
+    It is that of `resolve_model_folder`, except for FP8 and MXFP4 models. These are downloaded and converted once
+    (dequantize.py), so checks must not call this. Raises ModelError.
+    """
+    location = resolve_model_folder(config.path, config.revision)
+    if not is_converted(config):
+        return location
+    check_convertible(_read_config_json(config), (), config.path)  # before the download
+    folder = Path(location)
+    if not folder.is_dir():
+        folder = _download_model(location, config.revision)
+    files = list_weight_files(folder)
+    if not files or not all(file.is_file() for file in files):
+        raise ModelError(config.path, "has no complete weights (*.safetensors).", "Copy or download it again.")
+    return str(convert_to_bf16(folder, files, config.path))
+
+
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
+    """Returns the files from which transformers reads the weights: see `find_original_files`. For FP8 and MXFP4 models,
+    they are the converted ones, and the originals are converted if this machine has them."""
+    files = find_original_files(config, download=download)
+    if files and is_converted(config):
+        return list_weight_files(Path(resolve_weights_folder(config)))
+    return files
+
+
+def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns the files with the weights of a folder or hub model, or no files unless this machine has all of them.
 
     download: download those of a hub model. If that fails, transformers reports the reason when it loads the model.
@@ -152,6 +194,23 @@ def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
     them so in each model of the family.
     """
     return getattr(model, _FP32_NAMES, frozenset())
+
+
+def _read_config_json(config: ModelConfig) -> dict[str, Any]:
+    return read_config_json(resolve_model_folder(config.path, config.revision, needs_weights=False), config.revision)
+
+
+def _download_model(name: str, revision: str | None) -> Path:
+    """Returns the snapshot of a hub model. Skips further copies of the weights, such as `original/` of gpt-oss."""
+    from huggingface_hub import snapshot_download
+
+    try:
+        patterns = [*SMALL_FILES, "*.py", "model.safetensors.index.json"]
+        folder = Path(snapshot_download(name, revision=revision, allow_patterns=patterns))
+        patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
+        return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))
+    except OSError as error:
+        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the hub id.") from None
 
 
 def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:

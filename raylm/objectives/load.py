@@ -29,6 +29,7 @@ from raylm.models.load import (
 )
 from raylm.models.precision import convert_weights
 from raylm.models.quantized_layers import disable_input_quantization
+from raylm.models.weight_files import check_conversion
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from raylm.objectives.roles import POLICY, ModelUse
 
@@ -69,6 +70,7 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     config = use.config
     model_config = _load_config(use)
     check_quantization(model_config, config.path)
+    check_conversion(config)
     _check_head(use, model_config)
     if use.max_seq_len:
         alternative = "extend the context with model.rope" if use.role is POLICY else "use another model"

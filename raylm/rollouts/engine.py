@@ -176,6 +176,7 @@ class RolloutEngine:
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
         """gpu_fraction, run_dir: see `start_engines`. gpu_fraction is None without a GPU."""
+        from raylm.models.weight_files import resolve_weights_folder
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")
@@ -183,8 +184,7 @@ class RolloutEngine:
         self._config = config
         self._rollout_config = config.rollout
         data = config.data
-        source = locate_tokenizer(config.model)
-        self._tokenizer = source.load()
+        self._tokenizer = locate_tokenizer(config.model).load()
         self._stop_token_ids = collect_end_token_ids(self._tokenizer, config.model.path, data)
         self._loaded_weights: PolicyWeights | None = None
         self._lock = asyncio.Lock()
@@ -205,7 +205,7 @@ class RolloutEngine:
             **self._rollout_config.engine,
         }
         self._engine = load_engine(
-            source.folder,
+            resolve_weights_folder(config.model),  # the trainer's weights would not fit into FP8 or MXFP4 layers
             dtype="auto",
             max_model_len=data.max_seq_len,
             seed=config.run.seed,

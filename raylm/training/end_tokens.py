@@ -25,7 +25,7 @@ from raylm.models.load import build_meta_model
 from raylm.models.output_embeddings import read_output_embeddings
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
-from raylm.models.weight_files import find_weight_files
+from raylm.models.weight_files import find_original_files
 from raylm.utils.filesystem import get_scheme
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def warn_about_untrained_end_tokens(
         end_ids = _select_ends_in_data(end_ids, tokenizer, files, config.data.role_map)
     if not end_ids:
         return
-    weight_files = find_weight_files(config.model, download=False)
+    weight_files = find_original_files(config.model, download=False)
     if weight_files:
         untrained = _select_untrained_tokens(weight_files, model_config, tokenizer, end_ids)
         finding = "has not learned"

@@ -3,12 +3,20 @@
 import logging
 from pathlib import Path
 
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.folder import find_exported_model, is_adapter, locate_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
+
+
+def resolve_dequantized_folder(model: str) -> Path:
+    """Returns the result of `resolve_source_folder`, or its bf16 form if it has FP8 or MXFP4 weights."""
+    from raylm.models.weight_files import resolve_weights_folder
+
+    return Path(resolve_weights_folder(ModelConfig(path=str(resolve_source_folder(model)))))
 
 
 def resolve_source_folder(model: str) -> Path:

@@ -39,6 +39,7 @@ from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
+from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
 from raylm.training.worker.memory import resolve_checkpointing
 from raylm.utils.device import resolve_precision
@@ -146,6 +147,7 @@ def run_worker(
     if events:
         events.write("loading the model")
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
+    convert_models(config, device, world_size)
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     config = resolve_checkpointing(config, device, precision, share or NodeShare(), rank=rank, world_size=world_size)

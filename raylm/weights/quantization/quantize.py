@@ -7,7 +7,6 @@ are computed from its files.
 import json
 import logging
 import re
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -32,8 +31,8 @@ from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import write_shards
 from raylm.models.folder import (
+    copy_model_files,
     has_score_head,
-    list_code_files,
     list_model_files,
     read_json,
     sign_card,
@@ -62,7 +61,7 @@ from raylm.weights.quantization.int4_int8_fp8 import (
     plan_layout,
     round_to_nearest,
 )
-from raylm.weights.source import resolve_source_folder
+from raylm.weights.source import resolve_dequantized_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -120,7 +119,7 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     check_output_folder(target)
     if data:
         list_files([SourceConfig(path=data)], "data=")
-    source = resolve_source_folder(model)
+    source = resolve_dequantized_folder(model)
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
@@ -272,11 +271,7 @@ def _quantize_layer(layout: QuantizationLayout, calibrated: Path, name: str) -> 
 
 def _write_files(source: Path, folder: Path, layout: QuantizationLayout, quantize_layer: QuantizeLayer) -> None:
     """Writes weights and configuration, and copies the tokenizer and the other files of the model."""
-    for path in (*list_model_files(source), *list_code_files(source)):
-        if path.is_dir():  # further chat templates
-            shutil.copytree(path, folder / path.name)
-        elif ".safetensors" not in path.name:
-            shutil.copyfile(path, folder / path.name)
+    copy_model_files(source, folder)
     settings = {**read_json(source / "config.json"), "quantization_config": build_quantization_config(layout)}
     (folder / "config.json").write_text(json.dumps(settings, indent=2))
     num_bytes = sum(file.stat().st_size for file in list_weight_files(source))

@@ -15,6 +15,7 @@ from raylm.models.load import load_as_stored
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
+from raylm.models.weight_files import check_conversion
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 
@@ -44,6 +45,7 @@ def check_extension(config: VocabularyConfig) -> int:
     """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
     check_output_folder(Path(config.output).expanduser())
     list_files(config.corpus, "the setting corpus")
+    check_conversion(config.base_model_config)
     return read_vocab_size(config.base_model_config)
 
 

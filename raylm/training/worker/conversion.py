@@ -1,0 +1,58 @@
+"""Converts the FP8 and MXFP4 models of a run on all nodes at once, before any rank loads a model.
+
+Each node has its own cache, so one can need an hour while another has converted the model in an earlier run. The ranks
+wait in short collectives, because a long one would exceed the timeout of the process group. The check for stuck ranks
+starts later (callbacks/heartbeat.py).
+"""
+
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import torch
+import torch.distributed as dist
+
+from raylm.config.train import TrainConfig
+from raylm.models.weight_files import is_converted, resolve_weights_folder
+from raylm.objectives.roles import make_reward_model_use, make_teacher_use
+
+_POLL_S = 1.0
+
+
+def convert_models(config: TrainConfig, device: torch.device, world_size: int) -> None:
+    """Returns when each node has the bf16 form of the policy, the teacher and the reward models. All ranks must call
+    it. Raises ModelError on a node that cannot convert a model."""
+    models = [config.model]
+    if config.objective.teacher:
+        models.append(make_teacher_use(config).config)
+    if config.rollout:
+        models += [make_reward_model_use(source).config for source in config.rollout.rewards if not source.is_function]
+    models = [model for model in models if is_converted(model)]
+    if not models:
+        return
+
+    def convert() -> None:
+        if os.environ.get("LOCAL_RANK", "0") == "0":  # so that rank 0, whose log is shown, has the progress
+            for model in models:
+                resolve_weights_folder(model)
+
+    if world_size == 1:
+        convert()
+    else:
+        run_on_all_ranks(convert, device)
+
+
+def run_on_all_ranks(function: Callable[[], None], device: torch.device) -> None:
+    """Calls a function in a thread, and returns when it has ended on all ranks, however long that takes. Raises its
+    error on this rank at once."""
+    threads = ThreadPoolExecutor(1, "conversion")
+    pending = threads.submit(function)
+    threads.shutdown(wait=False)
+    while True:
+        is_done = bool(wait([pending], _POLL_S).done)
+        if is_done:
+            pending.result()
+        num_busy = torch.tensor(int(not is_done), device=device)
+        dist.all_reduce(num_busy)
+        if not num_busy.item():
+            return
