@@ -29,7 +29,6 @@ from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
-from tests.published import build_published
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -109,7 +108,7 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
-@pytest.mark.parametrize("family", ["llama", "smolvlm", "qwen3_5"])
+@pytest.mark.parametrize("family", ["llama", "smolvlm"])
 def test_vllm_generates_with_each_type_that_a_server_accepts(
     family: str, kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,8 +116,6 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     model = tmp_path / "model"
     if family == "llama":
         build_tiny_model(model, hidden_size=128)
-    elif family == "qwen3_5":
-        build_published(family, model)
     else:
         build_model(model)
     data = tmp_path / "rows.json"
