@@ -16,6 +16,7 @@ from tests.tiny import build_tiny_model
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.name != "tasks.yaml")
 EXAMPLES.remove(ROOT / "examples/vision/sft.yaml")  # needs another model: tests/integration/test_vision.py
+EXAMPLES = [path for path in EXAMPLES if path.parent.name != "recipes"]  # see test_model_recipes.py
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,26 @@
+# LoRA on gemma-4-E4B-it with one GPU of 24 GB.
+# Memory is planned, not measured: 14.4 GiB for the weights, 19.0 GiB at the peak, without CUDA's own memory.
+# The plan omits the audio tower, which is loaded too and adds about 0.6 GiB.
+#   raylm train examples/recipes/gemma4_e4b.yaml data.train=YOUR_FILE
+model:
+  path: google/gemma-4-E4B-it
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/gemma4_e4b
+cluster:
+  use_gpu: true
+training:
+  method: lora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05

@@ -1,0 +1,28 @@
+# QLoRA on gpt-oss-20b with one GPU of 24 GB.
+# Memory is planned, not measured: 12.0 GiB for the weights, 15.7 GiB at the peak, without CUDA's own memory.
+# Needs pip install 'raylm[quantization]'. The first run converts the MXFP4 files to bf16, which needs 39 GiB of disk
+# space, and the exported model needs as much again.
+#   raylm train examples/recipes/gpt_oss_20b.yaml data.train=YOUR_FILE
+model:
+  path: openai/gpt-oss-20b
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/gpt_oss_20b
+cluster:
+  use_gpu: true
+training:
+  method: qlora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+  # expert_rank: auto  # also trains the experts, with more memory (docs/models.md)
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05

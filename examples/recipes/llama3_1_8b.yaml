@@ -1,0 +1,26 @@
+# LoRA on Llama-3.1-8B-Instruct with one GPU of 24 GB.
+# Memory is planned, not measured: 15.1 GiB for the weights, 17.8 GiB at the peak, without CUDA's own memory.
+# The model is gated: accept its license on the hub, and run `hf auth login`.
+#   raylm train examples/recipes/llama3_1_8b.yaml data.train=YOUR_FILE
+model:
+  path: meta-llama/Llama-3.1-8B-Instruct
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/llama3_1_8b
+cluster:
+  use_gpu: true
+training:
+  method: lora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05

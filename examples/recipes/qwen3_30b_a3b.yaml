@@ -1,0 +1,27 @@
+# QLoRA on Qwen3-30B-A3B with one GPU of 24 GB.
+# Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at the peak, without CUDA's own memory.
+# Needs pip install 'raylm[quantization]'. The experts are stored in 4 bits, and the adapters train attention.
+#   raylm train examples/recipes/qwen3_30b_a3b.yaml data.train=YOUR_FILE
+model:
+  path: Qwen/Qwen3-30B-A3B
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/qwen3_30b_a3b
+cluster:
+  use_gpu: true
+training:
+  method: qlora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+  # expert_rank: auto  # also trains the experts, with more memory (docs/models.md)
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05

@@ -1,0 +1,27 @@
+# QLoRA on Qwen3.5-27B with one GPU of 32 GB.
+# Memory is planned, not measured: 17.7 GiB for the weights, 23.8 GiB at the peak, without CUDA's own memory.
+# Needs pip install 'raylm[quantization]'. Install flash-linear-attention and causal-conv1d. The plan is for
+# transformers' reference code, which is much slower.
+#   raylm train examples/recipes/qwen3_5_27b.yaml data.train=YOUR_FILE
+model:
+  path: Qwen/Qwen3.5-27B
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/qwen3_5_27b
+cluster:
+  use_gpu: true
+training:
+  method: qlora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05

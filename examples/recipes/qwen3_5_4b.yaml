@@ -1,0 +1,26 @@
+# LoRA on Qwen3.5-4B with one GPU of 16 GB.
+# Memory is planned, not measured: 8.6 GiB for the weights, 11.6 GiB at the peak, without CUDA's own memory.
+# Install flash-linear-attention and causal-conv1d. The plan is for transformers' reference code, which is much slower.
+#   raylm train examples/recipes/qwen3_5_4b.yaml data.train=YOUR_FILE
+model:
+  path: Qwen/Qwen3.5-4B
+data:
+  train: examples/data/identity.json
+  max_seq_len: 2048
+run:
+  dir: runs/qwen3_5_4b
+cluster:
+  use_gpu: true
+training:
+  method: lora
+  num_epochs: 1
+  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
+  gradient_checkpointing: true
+lora:
+  rank: 16
+  alpha: 32
+optimizer:
+  learning_rate: 2.0e-4
+schedule:
+  name: cosine
+  warmup_ratio: 0.05
