@@ -13,8 +13,8 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
-from raylm.models.load import get_head_dim
 from raylm.models.nf4 import count_original_elements
+from raylm.models.structure import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule
@@ -40,6 +40,7 @@ from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
+from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
 from raylm.training.worker.memory import choose_experts_folder, resolve_checkpointing
 from raylm.utils.device import resolve_precision
@@ -147,6 +148,7 @@ def run_worker(
     if events:
         events.write("loading the model")
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
+    convert_models(config, device, world_size)
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     share = share or NodeShare()
@@ -160,7 +162,9 @@ def run_worker(
         return build_strategy(
             config,
             module,
-            lambda trainable: build_optimizer(trainable, config.optimizer, head_dim=get_head_dim(module.model.config)),
+            lambda trainable: build_optimizer(
+                trainable, config.optimizer, head_dims=list_head_dims(module.model.config)
+            ),
             device,
             precision=precision,
             world_size=world_size,

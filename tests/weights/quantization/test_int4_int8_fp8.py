@@ -238,5 +238,13 @@ def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
         load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
 
+def test_mxfp4_needs_amx_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"quantization_config": {"quant_method": "mxfp4"}}))
+    monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
+    check_quantization("model", str(tmp_path), use_gpu=True)
+    with pytest.raises(ModelError, match="needs a CPU with AMX"):
+        check_quantization("model", str(tmp_path), use_gpu=False)
+
+
 def _read(path: Path) -> str:
     return path.read_bytes().decode()
