@@ -99,6 +99,7 @@ LLaMA-Factory:
   adapter_name_or_path: "`lora.adapter`"
   use_rslora: "`lora.use_rslora`"
   use_dora: "`lora.use_dora`"
+  moe_aux_loss_coef: "`loss.router_aux_loss_coef`"
   use_galore: "`optimizer.name=galore`"
   use_apollo: "`optimizer.name=apollo`"
   use_muon: "`optimizer.name=muon`"
@@ -150,7 +151,7 @@ TRL:
   importance_sampling_level: "`objective.importance_sampling_level`"
   mask_truncated_completions: "`objective.mask_truncated_completions`"
   activation_offloading: "`training.gradient_checkpointing=offload`, which offloads the inputs of decoder blocks"
-  router_aux_loss_coef: "no counterpart: raylm has no loss that balances the experts"
+  router_aux_loss_coef: "`loss.router_aux_loss_coef`, which is 0 by default"
 
 ms-swift:
   model: "`model.path`: a folder or an id of the Hugging Face hub, not of ModelScope"
@@ -194,6 +195,7 @@ ms-swift:
   micro_batch_size: "`training.micro_batch_size`"
   global_batch_size: "`training.global_batch_size`"
   train_iters: "`training.max_steps`"
+  router_aux_loss_coef, moe_aux_loss_coeff: "`loss.router_aux_loss_coef`"
   lr: "`optimizer.learning_rate`"
   lr_warmup_fraction: "`schedule.warmup_ratio`"
   min_lr: "`schedule.min_ratio` = this value / learning rate"

@@ -118,6 +118,11 @@ RULES: tuple[Rule, ...] = (
         "training.compile and loss.neftune_alpha. Change these settings",
     ),
     (
+        lambda c: c.training.sequence_parallel_size > 1 and c.loss.router_aux_loss_coef,
+        "loss.router_aux_loss_coef excludes training.sequence_parallel_size={1.sequence_parallel_size}: the loss needs "
+        "all tokens of a sequence on one rank. Remove one of them",
+    ),
+    (
         lambda c: c.training.freeze and not c.method.freezes,
         "training.freeze excludes training.method={1.method}, which does not train the base weights. Set "
         f"training.method={' or '.join(name for name, spec in METHODS.items() if spec.freezes)}, or remove it",

@@ -181,6 +181,10 @@ class LossConfig(BaseConfig):
     neftune_alpha: float = Field(0.0, ge=0)
     """NEFTune (arXiv:2310.05914): adds uniform noise of up to alpha / sqrt(tokens of the sequence x hidden size) to the
     embeddings."""
+    router_aux_loss_coef: float = Field(0.0, ge=0)
+    """Weight of the load-balancing loss of a mixture-of-experts model (arXiv:2101.03961), such as 0.001. It is computed
+    for each sequence and layer, and logged as `train/router_aux_loss`. The value in the model's config.json is not
+    used."""
 
 
 class ScheduleConfig(BaseConfig):

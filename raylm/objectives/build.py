@@ -68,7 +68,12 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
     if config.method.quantized:
         is_new_adapter = config.lora_or_default.adapter is None
         replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new_adapter)
-    module = LossModule(model, make_objective(config), neftune_alpha=config.loss.neftune_alpha)
+    module = LossModule(
+        model,
+        make_objective(config),
+        neftune_alpha=config.loss.neftune_alpha,
+        router_aux_loss_coef=config.loss.router_aux_loss_coef,
+    )
     if not (config.shards_weights or config.parks_blocks(precision)):
         quantize_weights(model, device)
         convert_weights(model.to(device), precision)

@@ -20,9 +20,11 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import WITH_PREFIXES, build_packed_arguments, register_segments
 from raylm.models.attention.state_space import find_mixers, set_seq_lengths, split_mixers
 from raylm.models.experts.products import use_grouped_products
+from raylm.models.experts.routers import ExpertChoices, prepare_routers, record_calls
 from raylm.models.flops import count_step_flops, list_matrices
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
 from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
+from raylm.objectives.balancing import BALANCING_METRIC, compute_balancing_loss
 from raylm.objectives.base import Objective
 from raylm.objectives.cross_entropy import compute_logits
 from raylm.objectives.sft import SftObjective
@@ -43,17 +45,23 @@ PROBE_LENGTHS = (5, 30, 17)
 PROBE_TOLERANCE = {"fp32": 1e-3, "bf16": 1e-1, "fp16": 3e-2}
 """Maximum difference, as a fraction of the largest value. Rounding errors grow with the number of layers: for a random
 model with 28 layers, two implementations in bf16 differ by 3e-2. If attention ignores a window or a boundary, the
-difference is above 0.3."""
+difference is above 0.3. Both passes use the same experts: another expert can change a token as much as a fault."""
 
 
 class LossModule(nn.Module):
     """A transformers or PEFT model whose forward pass computes a training objective."""
 
     def __init__(
-        self, model: "PreTrainedModel | PeftModel", objective: Objective | None = None, *, neftune_alpha: float = 0.0
+        self,
+        model: "PreTrainedModel | PeftModel",
+        objective: Objective | None = None,
+        *,
+        neftune_alpha: float = 0.0,
+        router_aux_loss_coef: float = 0.0,
     ) -> None:
         """objective: by default the next-token loss.
         neftune_alpha: strength of the noise that NEFTune adds to the embeddings.
+        router_aux_loss_coef: weight of the routers' balancing loss. The model must pass `check_balancing`.
         """
         super().__init__()
         self.model = model
@@ -64,6 +72,7 @@ class LossModule(nn.Module):
         self.shares_prompts = False
         """Whether the common prefix of several sequences is computed once (shared_prefix.py)."""
         self._neftune_alpha = neftune_alpha
+        self._router_aux_loss_coef = router_aux_loss_coef
         embedding = unwrap_model(model).get_input_embeddings()
         embedding.register_forward_hook(lambda *call: call[-1].float())  # frozen ones may be stored in bf16
         if neftune_alpha:
@@ -72,13 +81,29 @@ class LossModule(nn.Module):
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))
         self._mixers = split_mixers(unwrap_model(model))
+        self._routers = prepare_routers(model)
+        self._expert_choices: ExpertChoices | None = None
         use_grouped_products(model)
+
+    @property
+    def training_metrics(self) -> tuple[str, ...]:
+        """Names of the metrics that follow the loss in the result of a forward pass in training mode."""
+        if self._router_aux_loss_coef:
+            return (*self.objective.metrics, BALANCING_METRIC)
+        return self.objective.metrics
 
     def forward(self, batch: PackedBatch) -> Tensor:
         """Returns the sums of the objective over the batch (Objective), or the result of the function that
-        `override_objective` has set."""
+        `override_objective` has set. In training mode, the objective includes the routers' balancing loss."""
         model = unwrap_model(self.model)
-        return self.compute_output(self._compute, model, self.compute_hidden_states(model, batch), batch)
+        if not (self._router_aux_loss_coef and self.training and self._compute is self.objective):
+            return self.compute_output(self._compute, model, self.compute_hidden_states(model, batch), batch)
+        with record_calls(self._routers) as calls:
+            hidden = self.compute_hidden_states(model, batch)
+        balancing_loss = compute_balancing_loss(calls, batch)
+        sums = self.compute_output(self._compute, model, hidden, batch)
+        loss = sums[:1] + self._router_aux_loss_coef * balancing_loss
+        return torch.cat([loss, sums[1:], balancing_loss.detach()])
 
     def call(self, function: Callable[[], None]) -> None:
         """Calls a function that uses the weights outside of a forward pass. FSDP gathers the weights for this call."""
@@ -92,6 +117,16 @@ class LossModule(nn.Module):
             yield
         finally:
             self._compute = self.objective
+
+    @contextmanager
+    def reuse_experts(self, choices: ExpertChoices) -> Iterator[None]:
+        """Within the block, each token keeps the experts of its first pass with `choices`, in any batch."""
+        self._expert_choices = choices
+        try:
+            with choices.reuse(self._routers):
+                yield
+        finally:
+            self._expert_choices = None
 
     def _add_neftune_noise(self, embedding: nn.Module, inputs: tuple[Tensor, ...], embedded: Tensor) -> Tensor:
         """Adds noise to the embeddings (NEFTune, arXiv:2310.05914, Algorithm 1). Its strength depends on the length of
@@ -128,6 +163,8 @@ class LossModule(nn.Module):
         lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
         set_seq_lengths(self._mixers, lengths)
+        if self._expert_choices:
+            self._expert_choices.set_tokens(ids, batch.position_ids)
         arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
         arguments |= build_packed_arguments(lengths, _get_attention(model), ids.device, continues, batch.group)
         output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
@@ -166,7 +203,7 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     )
     was_training = module.training
     module.eval()
-    with autocast(precision, device):
+    with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         expected = module.compute_hidden_states(model, batch)
         module.shares_prompts = True
         module.shares_prompts = _is_close(
@@ -209,12 +246,11 @@ def verify_model_outputs(
     module.eval()
     tolerance = PROBE_TOLERANCE[precision]
     working_fallbacks = []
-    with autocast(precision, device):
+    with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
         text_config._attn_implementation = "eager"
         with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
             expected = torch.cat([_compute_probe_states(module, [ids], device) for ids in sequences])
-            is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
             is_wrong = not _is_close(states, expected, tolerance)
             if is_wrong:
                 working_fallbacks = [
@@ -222,7 +258,10 @@ def verify_model_outputs(
                     for fallback in list_attention_fallbacks(model)
                     if fallback != attention and _gives_expected_states(module, fallback, batches, expected, tolerance)
                 ]
-        text_config._attn_implementation = attention
+    text_config._attn_implementation = "eager"
+    with autocast(precision, device), torch.compiler.set_stance("force_eager"):
+        is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
+    text_config._attn_implementation = attention
     if not is_plain:
         raise ModelError(name, "computes its logits in a way that is not supported.")
     if is_wrong:

@@ -44,6 +44,7 @@ _ONLINE = (
 METRIC_NAMES = (
     *(f"{part}/{name}" for part in ("train", "eval") for name in _TRAIN_AND_EVAL),
     "eval/perplexity",
+    "train/router_aux_loss",
     "train/grad_norm",
     "train/learning_rate",
     "train/epoch",
@@ -75,6 +76,8 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     omitted = set[str]()
     if not config.data.has_evaluation:
         omitted |= evaluation
+    if not config.loss.router_aux_loss_coef:
+        omitted.add("train/router_aux_loss")
     if not rollout:
         omitted.update(_EVAL_ROLLOUTS)
     if not (is_online and rollout and (rollout.rewards or rollout.is_multi_turn)):

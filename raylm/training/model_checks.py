@@ -11,6 +11,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import build_meta_model
 from raylm.models.rope import build_rope_overrides
+from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
 from raylm.training.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
@@ -28,6 +29,8 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
         check_heads(build_meta_model(config.model, model_config), config.training.sequence_parallel_size)
+    if config.loss.router_aux_loss_coef:
+        check_balancing(build_meta_model(config.model, model_config), config.model.path)
     check_method(config, model_config)
     if config.rollout:
         if config.model.rope:

@@ -77,6 +77,7 @@ def load_session_config(model: str | Path, settings: Mapping[str, Any]) -> tuple
         "training.strategy=deepspeed": config.strategy == "deepspeed",
         "training.precision=fp16": training.precision == "fp16",
         "training.sequence_parallel_size": training.sequence_parallel_size > 1,
+        "loss.router_aux_loss_coef": config.loss.router_aux_loss_coef > 0,
         "cluster.num_workers=[min, max]": config.cluster.is_elastic,
         f"schedule.name={config.schedule.name}": config.schedule.name not in ("constant", "inverse_sqrt"),
         "run.storage_path with a URI": "://" in (config.run.storage_path or ""),

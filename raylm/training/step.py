@@ -31,7 +31,7 @@ class StepOutput:
     loss: float
     """Mean over the labels or pairs of the global batch."""
     metrics: list[float]
-    """Means of the objective's metrics, in the order of `objective.metrics`."""
+    """Means of the metrics, in the order of `LossModule.training_metrics`."""
     grad_norm: float
     """Norm before clipping. Infinite if the loss scaler has skipped the update."""
     tokens: int

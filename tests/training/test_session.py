@@ -271,6 +271,7 @@ def test_a_script_that_fails_with_an_open_session_ends(model: Path, tmp_path: Pa
     [
         ({"objective.name": "kto"}, "objective.name=kto: cannot be used in a session"),
         ({"training.strategy": "deepspeed"}, "strategy=deepspeed: cannot be used"),
+        ({"loss.router_aux_loss_coef": 0.01}, "loss.router_aux_loss_coef: cannot be used"),
         ({"cluster.num_workers": [1, 2]}, r"num_workers=\[min, max\]: cannot be used"),
         ({"data.eval": "rows.jsonl"}, "data.eval: cannot be used in a session: it does not evaluate"),
         ({"training": {"max_steps": 3}}, "training.max_steps: cannot be used in a session: your loop"),

@@ -14,6 +14,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.experts.routers import ExpertChoices, prepare_routers
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
 from raylm.models.lora.apply import list_embedding_layers, untie_adapted
@@ -150,13 +151,16 @@ def merge_and_verify(peft_model: "PeftModel", name: str) -> "PreTrainedModel":
 
     Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
     """
-    expected = compute_sample_logits(peft_model)
+    choices = ExpertChoices()  # merging changes the rounding, which could send a token to other experts
+    with choices.reuse(prepare_routers(peft_model)):
+        expected = compute_sample_logits(peft_model)
     untie_adapted(peft_model)
     try:
         model = peft_model.merge_and_unload()
     except (RuntimeError, ValueError) as error:  # NotImplementedError is a RuntimeError
         raise ModelError(name, f"cannot be merged: {first_line(error)}", _UNMERGED) from None
-    difference = float((compute_sample_logits(model) - expected).abs().max())
+    with choices.reuse(prepare_routers(model)):
+        difference = float((compute_sample_logits(model) - expected).abs().max())
     if not difference <= _TOLERANCE * max(1.0, float(expected.abs().max())):  # also True for NaN
         raise ModelError(
             name,

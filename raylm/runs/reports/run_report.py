@@ -219,6 +219,7 @@ def _draw_curves(metrics: Sequence[dict[str, Any]]) -> "Figure | None":
         "accuracy": ["train/accuracy", "eval/accuracy"],
         "loss": ["train/loss", "eval/loss", *list_dataset_losses(metrics)],
         "rewards": ["train/rewards/chosen", "train/rewards/rejected", "eval/rewards/chosen", "eval/rewards/rejected"],
+        "balancing loss of the routers": ["train/router_aux_loss"],
         "learning rate": ["train/learning_rate"],
         "gradient norm (before clipping)": ["train/grad_norm"],
         "tokens per second": ["train/tokens_per_second"],

@@ -5,8 +5,9 @@ pass, and the loss of such a run usually still falls. So a short row is computed
 way (objectives/gradients.py).
 
 The difference that rounding alone causes depends on the model. It is measured, by computing the plain way again with
-other rounding errors. Rounding can also change the expert of a token, which is rare and has a large effect. So a
-difference counts only if the same parameter has it in several rows. A run without differences computes only one row.
+other rounding errors. Rounding could also change the experts of a token, which has a large effect, so all ways use the
+experts of the plain one. That is not possible for every router, and rounding is measured only once. So a difference
+counts only if the same parameter has it in several rows. A run without differences computes only one row.
 If rounding explains even a gross difference in all rows, it could hide a fault, and the check has no result.
 """
 
@@ -21,6 +22,7 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
+from raylm.models.experts.routers import ExpertChoices
 from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import (
     ComputePath,
@@ -114,6 +116,7 @@ class _GradientProbe:
         num_micro_batches *= run.config.training.sequence_parallel_size  # a rank computes a part of each of its group
         self._keeps_copies = run.strategy.keeps_copies(num_micro_batches)
         self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
+        self._expert_choices = ExpertChoices()
 
     def compare(self, path: ComputePath) -> GradientDifference | None:
         """Returns the difference of the gradients of a path. None if an overflow prevents the comparison."""
@@ -122,8 +125,9 @@ class _GradientProbe:
         sizes = torch.full((len(self._names),), math.inf, dtype=torch.float64)
         sizes_with_rounding = sizes
         for row in range(NUM_PROBE_ROWS):
-            actual = self._sketch(path, row)
+            # The plain way chooses the experts, because with sequence parallelism only it has all tokens on each rank.
             expected = self._get_plain_sketches(row, perturbs=False)
+            actual = self._sketch(path, row)
             perturbed = expected
             row_sizes = compare_sketches(self._names, actual, expected, expected)
             if row_sizes.max() > tolerance:
@@ -167,7 +171,10 @@ class _GradientProbe:
             batches = split_micro_batches(batches, strategy.sequence_group)
         sketches = GradientSketches(self._names, strategy.device)
         epsilon = torch.finfo(DTYPES[run.precision]).eps
-        with follow_path(strategy.module, path, label_smoothing=run.config.loss.label_smoothing, epsilon=epsilon):
+        with (
+            follow_path(strategy.module, path, label_smoothing=run.config.loss.label_smoothing, epsilon=epsilon),
+            strategy.module.reuse_experts(self._expert_choices),
+        ):
             for batch in batches:
                 forward_context = autocast(run.precision, strategy.device, keeps_copies=self._keeps_copies)
                 strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)

@@ -77,7 +77,7 @@ def run_loop(
 
 
 def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_seconds: float) -> StepResult:
-    metric_names = run.strategy.module.objective.metrics
+    metric_names = run.strategy.module.training_metrics
     return StepResult(
         step=run.step,
         loss=output.loss,

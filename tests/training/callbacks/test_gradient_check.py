@@ -18,7 +18,6 @@ from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
 from tests.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
-from tests.models import test_families as families
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
 from tests.vision_models import build_vision_model
@@ -72,14 +71,6 @@ def test_the_check_passes_and_changes_no_step(settings: list[str], tiny_model_di
             run_in_process(make_config(tiny_model_dir, tmp_path / value, *settings, *more), Rows())
     assert [message.startswith(AGREE) for message in messages] == [True], messages
     _assert_same_checkpoints(tmp_path / "true", tmp_path / "false")
-
-
-def test_rounding_that_changes_the_expert_of_a_token_raises_no_alarm(tmp_path: Path) -> None:
-    """In the first row, a router of this model differs by more than the tolerance."""
-    settings = {**families.FAMILIES["mixtral"].settings, "initializer_range": 0.1, "num_hidden_layers": 8}
-    families._model("mixtral", settings).save_pretrained(tmp_path / "model")
-    [message] = _check(tmp_path / "model", tmp_path / "run", CHECK, "training.precision=bf16")
-    assert message.startswith(AGREE)
 
 
 @pytest.mark.slow

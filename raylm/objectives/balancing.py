@@ -1,0 +1,92 @@
+"""The load-balancing loss of routers (Switch Transformer, arXiv:2101.03961, equations 4 to 6).
+
+It is computed for each sequence and layer, and weighted by the labels of the sequence. So it is a sum like all losses,
+and does not depend on packing, gradient accumulation or the number of ranks. transformers pools all tokens of a
+micro-batch and all layers instead. The cost: this loss is stricter, because each sequence must use all experts.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from raylm.data.batching.batch import PackedBatch
+from raylm.data.schema import IGNORE_INDEX
+from raylm.errors import ConfigError
+from raylm.models.experts.routers import RouterCall, find_routers
+from raylm.utils.device import copy_to_device
+
+BALANCING_METRIC = "router_aux_loss"
+"""Name of the loss without its coefficient."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _OutputLayout:
+    """Where the output of a router has the scores of all experts and the indices of the chosen ones."""
+
+    scores: int = 0
+    indices: int = 2
+    has_probabilities: bool = False
+    """False: the scores are logits."""
+
+
+_SOFTMAX_ROUTERS = {
+    "Gemma4TextRouter": _OutputLayout(has_probabilities=True),
+    "GptOssTopKRouter": _OutputLayout(),
+    "GraniteMoeHybridTopKRouter": _OutputLayout(scores=2, indices=0),
+    "GraniteMoeTopKRouter": _OutputLayout(scores=2, indices=0),
+    "MixtralTopKRouter": _OutputLayout(),
+    "OlmoeTopKRouter": _OutputLayout(),
+    "Qwen2MoeTopKRouter": _OutputLayout(),
+    "Qwen3MoeTopKRouter": _OutputLayout(),
+    "Qwen3NextTopKRouter": _OutputLayout(),
+    "Qwen3_5MoeTopKRouter": _OutputLayout(),
+}
+"""Classes of the routers that choose by a softmax alone. For routers with a sigmoid or with biases for the choice, the
+softmax of the logits is not the probability of an expert."""
+
+
+def check_balancing(model: nn.Module, name: str) -> None:
+    """Raises ConfigError unless the loss is right for the routers of a model, which needs no weights.
+
+    name: name of the model, for messages.
+    """
+    classes = {type(router).__name__ for router in find_routers(model)}
+    if not classes:
+        problem = f"{name} has no experts, or its routers are not supported."
+        raise ConfigError("loss.router_aux_loss_coef", problem, "Remove the setting.")
+    if unsupported := classes - _SOFTMAX_ROUTERS.keys():
+        raise ConfigError(
+            "loss.router_aux_loss_coef",
+            f"the routers of {name} ({min(unsupported)}) are not supported. The loss needs routers that choose by a "
+            "softmax, without a sigmoid or biases for balancing.",
+            "Remove the setting. docs/models.md lists the supported families.",
+        )
+
+
+def compute_balancing_loss(calls: Sequence[RouterCall], batch: PackedBatch) -> Tensor:
+    """Returns the sum over the sequences of their loss times their number of labels, (1,) fp32.
+
+    The loss of a sequence is the mean over the layers. All of its tokens count, also those without a label. If all
+    experts are equally probable, it is the number of experts per token.
+    calls: those of one forward pass on all tokens of the batch.
+    """
+    lengths = copy_to_device(batch.seq_lengths, batch.labels.device)
+    sequence_indices = torch.repeat_interleave(lengths, output_size=batch.num_tokens)
+
+    def average_by_sequence(values: Tensor) -> Tensor:
+        """(tokens, experts) -> (sequences, experts)."""
+        sums = values.new_zeros(len(lengths), values.shape[1]).index_add(0, sequence_indices, values)
+        return sums / lengths[:, None]
+
+    layer_losses = []
+    for call in calls:
+        layout = _SOFTMAX_ROUTERS[type(call.router).__name__]
+        scores = call.output[layout.scores].float()
+        probabilities = scores if layout.has_probabilities else scores.softmax(-1)
+        is_chosen = torch.zeros_like(probabilities).scatter_(1, call.output[layout.indices], 1.0)
+        num_experts = probabilities.shape[1]
+        layer_losses.append(num_experts * (average_by_sequence(is_chosen) * average_by_sequence(probabilities)).sum(1))
+    token_losses = torch.stack(layer_losses).mean(0).index_select(0, sequence_indices)
+    return (token_losses * (batch.labels != IGNORE_INDEX)).sum(0, keepdim=True)
