@@ -97,19 +97,30 @@ def _train(model: Path, folder: Path, *settings: str) -> list[list[float]]:
     "method",
     [
         ["training.method=full"],
-        pytest.param(LISA, marks=pytest.mark.integration),
-        pytest.param(["training.method=lora"], marks=pytest.mark.integration),
+        pytest.param(LISA, marks=pytest.mark.slow),
+        pytest.param(["training.method=lora", "lora.expert_rank=2"], marks=pytest.mark.slow),
+        pytest.param(["objective.name=distill", "objective.teacher={model}"], marks=pytest.mark.slow),
     ],
     ids=lambda settings: settings[0],
 )
 def test_steps_do_not_depend_on_micro_batches_or_recomputation(method: list[str], model: Path, tmp_path: Path) -> None:
+    method = [setting.format(model=model) for setting in method]
     expected = _train(model, tmp_path / "one", *method, "training.micro_batch_size=4")
     np.testing.assert_allclose(_train(model, tmp_path / "four", *method, CHECKPOINTING), expected, rtol=1e-5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [["training.strategy=ddp"], SHARDED["fsdp"], SHARDED["zero3"]], ids=str)
-@pytest.mark.parametrize("more", [["training.gradient_checkpointing=false"], [CHECKPOINTING, *LISA]], ids=str)
+@pytest.mark.parametrize(
+    ("settings", "more"),
+    [
+        (["training.strategy=ddp"], ["training.method=full"]),
+        (SHARDED["fsdp"], ["training.method=full"]),
+        (SHARDED["fsdp"], [*LISA, CHECKPOINTING]),
+        (SHARDED["zero3"], ["training.method=full", CHECKPOINTING]),
+        (SHARDED["zero3"], ["training.method=lora", "lora.expert_rank=2"]),
+    ],
+    ids=lambda settings: settings[0].partition("=")[2],
+)
 def test_steps_do_not_depend_on_ranks(
     settings: list[str], more: list[str], pool: Ranks, model: Path, tmp_path: Path
 ) -> None:
@@ -120,11 +131,11 @@ def test_steps_do_not_depend_on_ranks(
 
 @pytest.mark.slow
 def test_compiled_blocks_give_the_same_steps(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backend needs no C++ compiler. The steps use the graphs of the gradient check, and all blocks share them."""
+    """The backend needs no C++ compiler. The steps use the graphs of the gradient check."""
     graphs = []
 
     def backend(graph: Any, _: Any) -> Any:
-        graphs.append(str(graph.graph))
+        graphs.append(graph)
         return graph
 
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))

@@ -32,6 +32,8 @@ SETTINGS = {name: family.settings for name, family in FAMILIES.items()} | {
 """Family -> settings of a tiny model, with experts if the family can have them."""
 DEEP = {"num_hidden_layers": 8, "num_local_experts": 8, "num_experts_per_tok": 2, "initializer_range": 0.1}
 BF16 = "training.precision=bf16"
+METHODS = (["training.method=full"], ["training.method=lora"], ["training.method=lora", "lora.expert_rank=2"])
+"""Trained experts, frozen ones, and frozen ones with adapters."""
 
 
 def _build_deep_model(seed: int, **changes: Any) -> Any:
@@ -65,6 +67,7 @@ def test_tokens_keep_their_experts_in_another_batch_and_in_the_recomputation(fam
     model = _model(family, SETTINGS[family])
     enable_checkpointing(model, TrainerConfig(gradient_checkpointing=True))
     module = LossModule(model).train()
+    assert len(set(map(type, find_routers(model)))) == 1, "each block would be compiled separately"
     weights = [
         parameter
         for router in find_routers(model)
@@ -132,10 +135,9 @@ def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-@pytest.mark.parametrize("method", ["full", "lora"])
-def test_the_check_of_gradients_raises_no_alarm_in_bf16(method: str, seed: int, tmp_path: Path) -> None:
+def test_the_check_of_gradients_raises_no_alarm_in_bf16(seed: int, tmp_path: Path) -> None:
     _build_deep_model(seed).bfloat16().save_pretrained(tmp_path / "model")
-    settings = [CHECK, BF16, f"training.method={method}", "data.max_seq_len=256"]
+    settings = [CHECK, BF16, "data.max_seq_len=256", *METHODS[seed % len(METHODS)]]
     [message] = _check(tmp_path / "model", tmp_path / "run", *settings)
     assert message.startswith(AGREE)
 
