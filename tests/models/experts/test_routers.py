@@ -137,7 +137,7 @@ def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_the_check_of_gradients_raises_no_alarm_in_bf16(seed: int, tmp_path: Path) -> None:
     _build_deep_model(seed).bfloat16().save_pretrained(tmp_path / "model")
-    settings = [CHECK, BF16, "data.max_seq_len=256", *METHODS[seed % len(METHODS)]]
+    settings = [CHECK, BF16, "model.attention=segments", "data.max_seq_len=256", *METHODS[seed % len(METHODS)]]
     [message] = _check(tmp_path / "model", tmp_path / "run", *settings)
     assert message.startswith(AGREE)
 
@@ -153,7 +153,7 @@ def undecided_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_check_of_gradients_has_a_result_although_rounding_chooses_the_experts(
     undecided_model: Path, tmp_path: Path
 ) -> None:
-    [message] = _check(undecided_model, tmp_path, CHECK, BF16, CHECKPOINTING)
+    [message] = _check(undecided_model, tmp_path, CHECK, BF16, CHECKPOINTING, "model.attention=segments")
     assert message.startswith(AGREE)
 
 
@@ -171,5 +171,6 @@ def test_the_check_of_gradients_passes_with_two_ranks(
     strategy: str, pool: Ranks, undecided_model: Path, tmp_path: Path
 ) -> None:
     settings = [*SHARDED[strategy], "cluster.num_workers=2", "training.max_steps=1", CHECK, BF16, CHECKPOINTING]
-    for [message] in pool.run(2, train_checked, make_config(undecided_model, tmp_path, *settings)):
+    config = make_config(undecided_model, tmp_path, *settings, "model.attention=segments")
+    for [message] in pool.run(2, train_checked, config):
         assert message.startswith(AGREE)
