@@ -55,7 +55,7 @@ class ExpertChoices:
         self._tokens = list(zip(input_ids[0].tolist(), position_ids[0].tolist(), strict=True))
 
     def reuse(self, routers: Sequence[nn.Module]) -> AbstractContextManager[None]:
-        """Returns a context in which the result of `prepare_routers` repeats these choices, and adds new ones."""
+        """Returns a context in which routers repeat these choices, and add new ones. routers: of `prepare_routers`."""
         return _intercept(routers, self._route)
 
     def _route(self, router: nn.Module, forward: Callable[[], RouterOutput]) -> RouterOutput:
@@ -83,13 +83,14 @@ def prepare_routers(model: nn.Module) -> list[nn.Module]:
     routers = find_routers(model)
     for router in routers:
         if not isinstance(router, _RouterMixin):
-            router.__class__ = _add_mixin(type(router))
+            router_class: type = type(router)
+            router.__class__ = _add_mixin(router_class)
     return routers
 
 
 @contextmanager
 def record_calls(routers: Sequence[nn.Module]) -> Iterator[list[RouterCall]]:
-    """Yields a list to which the result of `prepare_routers` appends its calls within the block.
+    """Yields a list to which the calls of routers are appended within the block. routers: of `prepare_routers`.
 
     Nothing is computed here, so a block with gradient checkpointing can be recomputed after the context has ended.
     """
