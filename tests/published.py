@@ -303,6 +303,16 @@ def read_tensors(folder: Path) -> Tensors:
     return {key: tensor.clone() for file in files for key, tensor in load_file(file).items()}
 
 
+def store_as(folder: Path, pattern: str, dtype: torch.dtype = torch.float32) -> Path:
+    """Gives the tensors whose keys match another data type, and values that bf16 does not have. Returns the folder."""
+    for file in folder.glob("*.safetensors"):
+        tensors = {key: tensor.clone() for key, tensor in load_file(file).items()}
+        for key in _select(tensors, pattern):
+            tensors[key] = (tensors[key].float() + 0.01 * torch.rand(tensors[key].shape)).to(dtype)
+        save_file(tensors, file, metadata={"format": "pt"})
+    return folder
+
+
 def compare_with_base(base: Path, export: Path, trained: str = "^$") -> dict[str, list[str]]:
     """Returns the keys of the tensors in which an export differs from its base, by the kind of difference.
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from raylm.config.speculative import SpeculationConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.models.export.mtp import MTP_KEYS
 from raylm.models.folder import fetch_model_files, is_adapter, locate_model, read_config_json, resolve_model_folder
 from raylm.models.rope import get_max_positions
 
@@ -19,8 +20,6 @@ logger = logging.getLogger(__name__)
 CPU_WORKER_EXTENSION = "raylm.engines.patches.cpu.CpuWorkerExtension"
 """`worker_extension_cls` on a CPU, unless the user sets another. Without it, speculation samples wrong tokens."""
 _WHERE = "speculation.model"
-_MTP_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_modules", "mtp_config")
-"""Keys under which a config.json stores the number of layers for multi-token prediction."""
 
 
 def check_speculation_conflicts(
@@ -113,7 +112,7 @@ def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:
     text_config = _get_text_config(model_config)
-    return any(text_config.get(key) or model_config.get(key) for key in _MTP_KEYS)
+    return any(text_config.get(key) or model_config.get(key) for key in MTP_KEYS)
 
 
 def _vocabularies_differ_in_length(

@@ -22,7 +22,13 @@ from raylm.models.generation_config import check_generation_config, repair_gener
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.vision import accepts_images
-from raylm.models.weight_files import find_main_dtype, find_weight_files, read_headers, restore_fp32_weights
+from raylm.models.weight_files import (
+    find_main_dtype,
+    find_weight_files,
+    read_headers,
+    record_file_layout,
+    restore_fp32_weights,
+)
 
 if TYPE_CHECKING:
     from transformers import (
@@ -389,7 +395,9 @@ def _from_pretrained(
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
     model = loaded[0] if options.get("output_loading_info") else loaded
-    restore_fp32_weights(model, read_headers(find_weight_files(model_config, download=False)))
+    tensors = read_headers(find_weight_files(model_config, download=False))
+    restore_fp32_weights(model, tensors)
+    record_file_layout(model, tensors)
     if is_compressed:
         decompress_on_call(model)
     return loaded

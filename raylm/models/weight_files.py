@@ -9,7 +9,7 @@ import copy
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 _FLOAT_DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 _FP32_NAMES = "raylm_fp32_names"
 """Attribute of a loaded model with the result of `get_fp32_names`."""
+_FILE_LAYOUT = "raylm_file_layout"
+"""Attribute of a loaded model with the result of `get_file_layout`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,26 @@ class StoredTensor:
 
         with safe_open(self.file, framework="pt") as file:
             return file.get_tensor(self.key)
+
+
+@dataclass(frozen=True, slots=True)
+class FileLayout:
+    """How the files of a loaded model store its weights. A name belongs to the model, and a key to the files.
+
+    has_same_class: whether config.json names the class of the model. False for a new reward model, whose readers expect
+        other keys. `keys` and `tied_names` are empty then.
+    keys: see `map_weights_to_keys`.
+    tied_names: name of a tied weight that the files store again -> its first name.
+    unused_keys: of the tensors that transformers ignores, such as layers for multi-token prediction.
+    vocab_size: when the model was loaded.
+    """
+
+    files: Sequence[Path] = ()
+    has_same_class: bool = False
+    keys: Mapping[str, str] = field(default_factory=dict)
+    tied_names: Mapping[str, str] = field(default_factory=dict)
+    unused_keys: Sequence[str] = ()
+    vocab_size: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +142,38 @@ def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[s
     """
     sources = _map_weights_to_sources(model, keys)
     return {name: parts[0].key for name, parts in sources.items() if parts[0].pattern is None}
+
+
+def record_file_layout(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
+    """Records the result of `get_file_layout` in a model, before adapters change the names of its weights.
+
+    model: as transformers has loaded it from `tensors`.
+    """
+    if getattr(model.config, "quantization_config", None):  # it is never written
+        return
+    used_keys = {source.key for sources in _map_weights_to_sources(model, tensors).values() for source in sources}
+    has_same_class = type(model).__name__ in (model.config.architectures or [type(model).__name__])
+    keys = map_weights_to_keys(model, tensors) if has_same_class else {}
+    first_names: dict[int, str] = {}
+    tied_names = {}
+    for name, weight in model.state_dict(keep_vars=True).items():
+        first_name = first_names.setdefault(id(weight), name)
+        if name != first_name and name in keys:
+            tied_names[name] = first_name
+    layout = FileLayout(
+        files=sorted({tensor.file for tensor in tensors.values()}),
+        has_same_class=has_same_class,
+        keys=keys,
+        tied_names=tied_names,
+        unused_keys=[key for key in tensors if key not in used_keys],
+        vocab_size=getattr(model.config.get_text_config(), "vocab_size", None),
+    )
+    setattr(model, _FILE_LAYOUT, layout)
+
+
+def get_file_layout(model: "PreTrainedModel") -> FileLayout:
+    """Returns how the files of a model store its weights. It has no files if raylm has not loaded the model."""
+    return getattr(model, _FILE_LAYOUT, FileLayout())
 
 
 def restore_fp32_weights(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.models.export.mtp import remove_mtp_layers
 from raylm.models.structure import get_decoder_blocks
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ def _copy_config_for_layers(hf_config: "PreTrainedConfig", layers: Sequence[int]
         if isinstance(value, list) and len(value) == total and key != "architectures":
             setattr(text_config, key, [value[layer] for layer in layers])
     text_config.num_hidden_layers = len(layers)
+    remove_mtp_layers(config)
     return config
 
 

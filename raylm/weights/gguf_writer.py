@@ -15,7 +15,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
-from raylm.models.folder import read_json
+from raylm.models.folder import has_score_head, read_json
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.models.gguf_tokenizer import write_gguf_tokenizer
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
@@ -255,24 +255,29 @@ def _write_rope(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: 
 def _list_tensors(
     folder: Path, config: "PreTrainedConfig", architecture: Architecture, gguf_type: str, files: ExitStack
 ) -> dict[str, GgufTensor]:
-    """Returns the tensors of the file by name. Raises ModelError for weights that the architecture does not have."""
+    """Returns the tensors of the file by name, without those that transformers ignores, because llama.cpp would refuse
+    them. Raises ModelError for weights that the architecture does not have."""
     import torch
     from safetensors import safe_open
     from transformers import AutoModelForCausalLM
 
     names = _get_tensor_name_map(config, architecture)
+    with torch.device("meta"):
+        model = AutoModelForCausalLM.from_config(config)
+    used_names = {names.get_name(key, try_suffixes=(".weight", ".bias")) for key in model.state_dict()}
     tensors: dict[str, GgufTensor] = {}
     for path in list_weight_files(folder):
         weights = files.enter_context(safe_open(path, framework="pt"))
         for key in weights.keys():  # noqa: SIM118
             name = names.get_name(key, try_suffixes=(".weight", ".bias"))
+            if name not in used_names and not has_score_head(config.architectures):
+                continue
             if name is None:
                 raise ModelError(f"{path}: {key}", f"is not part of llama.cpp's {architecture.name}.")
             shape = tuple(weights.get_slice(key).get_shape())
             read = partial(_read_tensor, weights, key, config, architecture)
             tensors[name] = GgufTensor(shape, _choose_storage(name, shape, gguf_type), read)
-    with torch.device("meta"):
-        expected = [key for key, _ in AutoModelForCausalLM.from_config(config).named_parameters()]
+    expected = [key for key, _ in model.named_parameters()]
     missing = [key for key in expected if names.get_name(key, try_suffixes=(".weight", ".bias")) not in tensors]
     if missing:
         raise ModelError(str(folder), f"has no weights for {missing[0]}.", "Copy the complete model folder.")

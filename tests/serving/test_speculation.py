@@ -7,6 +7,7 @@ distribution at temperature 1, against engines without speculation and against t
 import json
 import random
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import torch
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
 from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION
+from tests.gentle import LORA, train_and_export
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -290,6 +292,20 @@ def test_every_method_gives_the_same_200_completions(
             assert sum(found["counters"]["draft_tokens"] for found in answers[name]) > 100, name
     for name in ("ngram", "draft", "padded"):
         assert answers[name][0]["counters"]["accepted_tokens"] > 500, name
+
+
+@pytest.mark.slow
+def test_an_export_speculates_with_the_mtp_layer_of_its_base(
+    vllm: VllmPrograms, published: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """transformers does not load this layer of GLM, so the export has a copy."""
+    export = train_and_export(published("glm4_moe"), tmp_path / "run", *LORA, "training.max_steps=2") / "export"
+    rounds = [{"prompts": prompts(2, 280), "sampling": {**GREEDY, "max_tokens": 8}}]
+    kinds = {"none": None, "mtp": {"method": "mtp"}}
+    jobs = [{"name": name, "engine": engine(export, kind), "rounds": rounds} for name, kind in kinds.items()]
+    answers = run_engines(vllm, jobs, tmp_path / "engines")
+    assert_same(answers["mtp"], answers["none"])
+    assert answers["mtp"][0]["counters"]["draft_tokens"] > 0
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.export.base_files import report_differences
 from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
 from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
@@ -84,7 +85,8 @@ def export_and_read_back(
     setting: str,
     end_tokens: Sequence[str],
 ) -> WrittenModel:
-    """Writes a model with its verify.json, and logs the fraction of the training's change that it keeps.
+    """Writes a model with its verify.json, and logs the fraction of the training's change that it keeps, and how its
+    tensors differ from those of the base.
 
     may_widen: write the smallest wider dtype if `dtype` keeps less than MIN_KEPT_RATIO.
     setting: the option that selects the dtype, without its value, for messages.
@@ -115,6 +117,7 @@ def export_and_read_back(
         logger.info(
             message, target, name, size, requested, _describe(fractions[requested]), requested, setting, requested
         )
+    report_differences(trained.model, target)
     remedy = "" if name == "fp32" else f"Set {setting}auto for a type that keeps it."
     _log_kept_fraction(f"{target} ({name}, {size})", probe, remedy)
     return WrittenModel(name, probe.kept_ratio)

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,9 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import ModelError
+from raylm.models.export.base_files import match_base_tensors, read_base_files, repeat_tied_weights
+from raylm.models.export.mtp import remove_mtp_layers
 from raylm.models.folder import hide_progress_bars
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.models.weight_files import get_fp32_names
+from raylm.models.weight_files import get_file_layout, get_fp32_names
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -28,18 +30,22 @@ NUM_SHARDS = 20
 def write_model(
     model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype
 ) -> None:
-    """Writes a model as transformers does, with other weights than its own, cast to `dtype`.
+    """Writes a model in the form of its base's files (base_files.py), with other weights than its own, cast to `dtype`.
 
     weights: see `convert_to_stored_tensors`.
     """
     unwrapped = unwrap_model(model)
     size = sum(parameter.numel() for parameter in unwrapped.parameters()) * dtype.itemsize
+    base = read_base_files(unwrapped)
+    if base.omitted_keys:
+        remove_mtp_layers(unwrapped.config)
     # Before the weights, because it deletes all files of weights that it does not write itself.
     with hide_progress_bars():
         unwrapped.save_pretrained(folder, state_dict={})
     _set_config_dtype(unwrapped.config, dtype)  # save_pretrained has written the data type of the weights in memory
     unwrapped.config.save_pretrained(folder)
-    write_shards(convert_to_stored_tensors(model, weights, dtype), folder, num_bytes=size)
+    tensors = convert_to_stored_tensors(model, repeat_tied_weights(weights, base), dtype)
+    write_shards(match_base_tensors(tensors, base, dtype), folder, num_bytes=size)
 
 
 def _set_config_dtype(hf_config: "PreTrainedConfig", dtype: torch.dtype) -> None:
@@ -100,8 +106,6 @@ def convert_to_stored_tensors(
     weights: with the names of the modules, and the weights of a block in sequence. Raises ModelError if a weight
     becomes infinite in `dtype`.
     """
-    from transformers.core_model_loading import revert_weight_conversion
-
     unwrapped = unwrap_model(model)
     blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
@@ -113,7 +117,7 @@ def convert_to_stored_tensors(
         if name.startswith(f"{prefix}."):
             block = name.removeprefix(f"{prefix}.").split(".")[0]
         if block_weights and block != current_block:
-            yield from revert_weight_conversion(unwrapped, block_weights).items()
+            yield from _revert_conversion(unwrapped, block_weights)
             block_weights = {}
         current_block = block
         stored_dtype = torch.float32 if name in fp32_names else dtype
@@ -121,7 +125,17 @@ def convert_to_stored_tensors(
         # The extreme values show it 20 times faster than torch.isfinite(...).all().
         if block_weights[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(block_weights[name]))):
             raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")
-    yield from revert_weight_conversion(unwrapped, block_weights).items()
+    yield from _revert_conversion(unwrapped, block_weights)
+
+
+def _revert_conversion(model: "PreTrainedModel", weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """Yields weights under their keys in the model's files. transformers alone would keep a prefix that it has added,
+    such as `transformer.` for GPT-2."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    keys = get_file_layout(model).keys
+    yield from ((keys[name], weight) for name, weight in weights.items() if name in keys)
+    yield from revert_weight_conversion(model, {name: weights[name] for name in weights if name not in keys}).items()
 
 
 def iterate_merged_tensors(peft_model: "PeftModel") -> Iterator[tuple[str, Tensor]]:

@@ -9,9 +9,11 @@ from pathlib import Path
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
+from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import check_output_folder
+from raylm.models.export.shards import iterate_unique_tensors, write_model
 from raylm.models.folder import resolve_model_folder, write_model_folder
-from raylm.models.load import load_as_stored
+from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
@@ -85,11 +87,12 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     model = load_as_stored(config.base_model_config)
     extend_embeddings(model, {token.id: token.parts for token in extension.added}, vocab_size=vocab_size)
     with write_model_folder(output, model.config) as scratch:
-        model.save_pretrained(scratch)
+        write_model(model, iterate_unique_tensors(model), scratch, read_stored_dtype(config.base_model_config))
         extension.save(scratch)
         copy_processor(folder, config.revision, scratch)
         if Path(folder).is_dir():
             for pattern in _NOTICES:
                 for file in filter(Path.is_file, Path(folder).glob(pattern)):
                     shutil.copyfile(file, scratch / file.name)
+    report_differences(model, output)
     return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)

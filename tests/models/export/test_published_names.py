@@ -23,19 +23,17 @@ from raylm.models.lora.files import check_adapter_folder, read_linear_shapes
 from raylm.models.lora.load import load_peft_adapter, read_peft_config
 from raylm.objectives.module import LossModule, verify_model_outputs
 from tests.models.test_families import CPU, FAMILIES, SMALL
+from tests.published import build_published
 from tests.vision_models import TOWER
 from tests.vllm_programs import VllmPrograms
 
-QWEN_TOWER = {"depth": 1, "hidden_size": 32, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 32}
-PUBLISHED: dict[str, tuple[str, dict[str, Any]]] = {
+COMPOSED: dict[str, tuple[str, dict[str, Any]]] = {
     "llama4": ("llama4_text", {**TOWER, "intermediate_size": 128, "projector_output_dim": 32, "vision_output_dim": 32}),
-    "qwen3_5": ("qwen3_5_text", QWEN_TOWER),
-    "qwen3_5_moe": ("qwen3_5_moe_text", QWEN_TOWER),
     "gemma3": ("gemma3_text", TOWER),
-    "gemma4": ("gemma4_text", {**TOWER, "num_key_value_heads": 2, "head_dim": 16}),
     "mistral3": ("ministral3", {**TOWER, "model_type": "pixtral", "head_dim": 16}),
 }
-"""`model_type` -> that of the text decoder, and the configuration of the vision tower."""
+"""Models that tests/published.py lacks: `model_type` -> that of the text decoder, and the settings of the tower."""
+NAMES = (*COMPOSED, "qwen3_5", "qwen3_5_moe", "gemma4_e")
 
 PROGRAM = '''
 """Prints the names of each model that match no module of vLLM's model. Argument: a JSON file, model folder -> names."""
@@ -76,18 +74,25 @@ print("RESULT", json.dumps(unknown))
 
 
 @pytest.fixture(scope="module")
-def published(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Tiny models with random weights. Each has a folder `adapter` with a new adapter."""
-    folders = {name: tmp_path_factory.mktemp("published") / name for name in PUBLISHED}
+    folders = {name: tmp_path_factory.mktemp("published") / name for name in NAMES}
     for name, folder in folders.items():
-        text, tower = PUBLISHED[name]
-        settings = copy.deepcopy({**SMALL, **FAMILIES[text].settings})
-        config = AutoConfig.for_model(name, text_config={"model_type": text, **settings}, vision_config=tower)
-        torch.manual_seed(0)
-        AutoModelForImageTextToText.from_config(config).save_pretrained(folder)
+        if name in COMPOSED:
+            _compose(name, folder)
+        else:
+            build_published(name, folder)
         model = load_model(ModelConfig(path=str(folder)), CPU)
         add_lora(model, LoraConfig(rank=2), seed=0).save_pretrained(folder / "adapter")
     return folders
+
+
+def _compose(name: str, folder: Path) -> None:
+    text, tower = COMPOSED[name]
+    settings = copy.deepcopy({**SMALL, **FAMILIES[text].settings})
+    config = AutoConfig.for_model(name, text_config={"model_type": text, **settings}, vision_config=tower)
+    torch.manual_seed(0)
+    AutoModelForImageTextToText.from_config(config).save_pretrained(folder)
 
 
 def _names(adapter: Path) -> list[str]:
@@ -95,10 +100,10 @@ def _names(adapter: Path) -> list[str]:
     return sorted({name.removeprefix("base_model.model.").partition(".lora_")[0] for name in tensors})
 
 
-def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmPrograms, tmp_path: Path) -> None:
+def test_vllm_has_a_module_for_each_name(models: dict[str, Path], vllm: VllmPrograms, tmp_path: Path) -> None:
     """Names in new adapters, and all names that `raylm serve` accepts. vLLM ignores others without a warning."""
     names = {}
-    for folder in published.values():  # vLLM has one module for all experts
+    for folder in models.values():  # vLLM has one module for all experts
         linear = [name for name in read_linear_shapes(str(folder)) or () if ".experts." not in name]
         names[str(folder)] = [*_names(folder / "adapter"), *linear]
     (tmp_path / "names.json").write_text(json.dumps(names))
@@ -107,32 +112,32 @@ def test_vllm_has_a_module_for_each_name(published: dict[str, Path], vllm: VllmP
     assert json.loads(line.removeprefix("RESULT")) == {folder: [] for folder in names}
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
-def test_peft_loads_the_adapter_into_the_published_model(published: dict[str, Path], name: str) -> None:
-    model = AutoModelForImageTextToText.from_pretrained(published[name])
-    load_peft_adapter(model, published[name] / "adapter", read_peft_config(published[name] / "adapter"))
+@pytest.mark.parametrize("name", NAMES)
+def test_peft_loads_the_adapter_into_the_published_model(models: dict[str, Path], name: str) -> None:
+    model = AutoModelForImageTextToText.from_pretrained(models[name])
+    load_peft_adapter(model, models[name] / "adapter", read_peft_config(models[name] / "adapter"))
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
-def test_packed_rows_of_text_are_correct(published: dict[str, Path], name: str) -> None:
-    verify_model_outputs(LossModule(load_model(ModelConfig(path=str(published[name])), CPU)), name, packing=True)
+@pytest.mark.parametrize("name", NAMES)
+def test_packed_rows_of_text_are_correct(models: dict[str, Path], name: str) -> None:
+    verify_model_outputs(LossModule(load_model(ModelConfig(path=str(models[name])), CPU)), name, packing=True)
 
 
 def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(
-    published: dict[str, Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
+    models: dict[str, Path], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Plain PEFT adapts `q_proj` everywhere. vLLM ignores the matrices of the vision tower."""
-    model = load_model(ModelConfig(path=str(published["gemma3"])), CPU)
+    model = load_model(ModelConfig(path=str(models["gemma3"])), CPU)
     add_lora(model, LoraConfig(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
     assert any("vision_tower" in name for name in _names(tmp_path))
-    assert check_adapter_folder(str(tmp_path), str(published["gemma3"])) == 2
+    assert check_adapter_folder(str(tmp_path), str(models["gemma3"])) == 2
     assert "vLLM ignores its part for the vision tower" in caplog.text
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
-def test_an_adapter_with_other_names_is_refused(published: dict[str, Path], name: str, tmp_path: Path) -> None:
-    adapter = published[name] / "adapter"
-    assert check_adapter_folder(str(adapter), str(published[name])) == 2
+@pytest.mark.parametrize("name", NAMES)
+def test_an_adapter_with_other_names_is_refused(models: dict[str, Path], name: str, tmp_path: Path) -> None:
+    adapter = models[name] / "adapter"
+    assert check_adapter_folder(str(adapter), str(models[name])) == 2
     (tmp_path / "adapter_config.json").write_text((adapter / "adapter_config.json").read_text())
     tensors = load_file(adapter / "adapter_model.safetensors")
     renamed = {
@@ -140,4 +145,4 @@ def test_an_adapter_with_other_names_is_refused(published: dict[str, Path], name
     }
     save_file(renamed, tmp_path / "adapter_model.safetensors")
     with pytest.raises(ModelError, match=r"adapts .*decoder\.layers.* which is not a linear module of the base"):
-        check_adapter_folder(str(tmp_path), str(published[name]))
+        check_adapter_folder(str(tmp_path), str(models[name]))
