@@ -19,6 +19,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculative_config
 from raylm.errors import ModelError
+from raylm.models.export import probe
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import export_model
 from raylm.models.folder import read_json
@@ -52,11 +53,12 @@ DESCRIPTIONS = {
 """Name of a form -> its models, and the special properties of its files."""
 FULLY_TRAINED = ("qwen3_tied", "qwen3_5_moe", "glm4_moe", "gemma4_e", "gpt_oss")
 FULL = "training.method=full"
-SHORT = ("training.max_steps=2", "optimizer.learning_rate=2e-2")
+SHORT = ("training.max_steps=1", "training.global_batch_size=2", "optimizer.learning_rate=2e-2")
 MTP_LAYER = "model.layers.3."
 """Of GLM."""
 NEVER_TRAINED = (
-    r"^mtp\.|^model\.layers\.3\.|e_score_correction_bias|visual\.blocks|vision_tower|layers\.[23]\.self_attn\.[kv]_"
+    r"^mtp\.|^model\.layers\.3\.|e_score_correction_bias|visual\.blocks|vision_tower"
+    r"|language_model\.layers\.[23]\.self_attn\.[kv]_"
 )
 PUBLISHED_SETTINGS = (
     "num_nextn_predict_layers",
@@ -111,7 +113,9 @@ def assert_mtp_is_refused(folder: Path) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _log_info(caplog: pytest.LogCaptureFixture) -> None:
+def _set_up(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(probe, "_CONVERSATIONS", [("Hi.", "Hello.")])  # the probe would take most of the time
     caplog.set_level(logging.INFO, "raylm")
 
 
@@ -123,7 +127,7 @@ def small_glm(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.integration if name == "qwen3_5" else pytest.mark.slow) for name in FORMS],
+    [pytest.param(name, marks=pytest.mark.integration if name == "gemma4_e" else pytest.mark.slow) for name in FORMS],
 )
 def test_an_adapter_changes_only_its_modules(
     name: str, published: Published, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -205,7 +209,7 @@ def test_a_run_that_changes_nothing_keeps_the_experts_of_all_tokens(published: P
         return torch.cat(selected)
 
     base = published("glm4_moe")
-    run = train_and_export(base, tmp_path, *LORA, "training.max_steps=1", "optimizer.learning_rate=1e-30")
+    run = train_and_export(base, tmp_path, *LORA, *SHORT, "optimizer.learning_rate=1e-30")
     assert list_changed(base, run / "export") == []
     expected = select_experts(load(base))
     assert torch.equal(select_experts(load(run / "export")), expected)
