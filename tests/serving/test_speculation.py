@@ -7,7 +7,6 @@ distribution at temperature 1, against engines without speculation and against t
 import json
 import random
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
 from raylm.serving.lora.checks import CPU_LORA_WORKER_EXTENSION
 from tests.gentle import LORA, train_and_export
+from tests.published import Published
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import VllmPrograms
 
@@ -296,7 +296,7 @@ def test_every_method_gives_the_same_200_completions(
 
 @pytest.mark.slow
 def test_an_export_speculates_with_the_mtp_layer_of_its_base(
-    vllm: VllmPrograms, published: Callable[[str], Path], tmp_path: Path
+    vllm: VllmPrograms, published: Published, tmp_path: Path
 ) -> None:
     """transformers does not load this layer of GLM, so the export has a copy."""
     export = train_and_export(published("glm4_moe"), tmp_path / "run", *LORA, "training.max_steps=2") / "export"

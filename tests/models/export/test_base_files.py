@@ -6,7 +6,6 @@
 import logging
 import re
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -28,12 +27,10 @@ from raylm.models.weight_files import find_weight_files
 from raylm.weights.draft_model import keep_layers
 from raylm.weights.gguf_writer import write_gguf
 from tests.gentle import LORA, build_bf16_model, load, train_and_export
-from tests.published import FORMS, build_published, compare_with_base, read_tensors, store_as
+from tests.published import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tokenizer
 from tests.training.support import CPU, Rows, make_config
-
-Published = Callable[[str], Path]
 
 DOCS = Path(__file__).parents[3] / "docs" / "models.md"
 DESCRIPTIONS = {
