@@ -29,6 +29,7 @@ from raylm.models.weight_files import (
     find_weight_files,
     is_converted,
     read_headers,
+    record_file_layout,
     resolve_weights_folder,
     restore_fp32_weights,
 )
@@ -394,7 +395,9 @@ def _from_pretrained(
     # Adapters name this as their base. It must not be a converted folder, which only this machine has.
     model.name_or_path = resolve_model_folder(model_config.path, model_config.revision)
     model.config.name_or_path = model.name_or_path
-    restore_fp32_weights(model, read_headers(find_weight_files(model_config, download=False)))
+    tensors = read_headers(find_weight_files(model_config, download=False))
+    restore_fp32_weights(model, tensors)
+    record_file_layout(model, tensors)
     if is_compressed:
         decompress_on_call(model)
     return loaded

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from raylm.errors import ModelError
+from raylm.models.export.mtp import remove_mtp_layers
 from raylm.models.structure import get_decoder_blocks
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ def _copy_config_for_layers(hf_config: "PreTrainedConfig", layers: Sequence[int]
     text_config.num_hidden_layers = len(layers)
     if text_config.is_heterogeneous:
         text_config.per_layer_config = overrides
+    remove_mtp_layers(config)
     return config
 
 
