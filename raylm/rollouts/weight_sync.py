@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import torch
 from torch import Tensor
 from vllm.distributed.weight_transfer import WeightTransferEngine, WeightTransferEngineFactory
+from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.vocab_parallel_embedding import ParallelLMHead
 from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
 from vllm.platforms import current_platform
@@ -61,6 +62,9 @@ class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
         for layer in self.model.modules():
             if isinstance(layer, ParallelLMHead):
                 layer.quant_method.process_weights_after_loading(layer)
+            elif isinstance(layer, RoutedExperts) and current_platform.is_cpu():
+                # The kernel reads packed weights, but vLLM 0.32 packs only the first ones that it loads.
+                layer.quant_method.moe_kernel.fused_experts.process_weights_after_loading(layer)
 
     def shutdown(self) -> None:
         """Does nothing, because there are no connections to close."""

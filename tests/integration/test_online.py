@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -82,6 +83,20 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     in_driver.train(settings, replayed)
     for name, tensor in read_checkpoint(tmp_path / "again/checkpoints/step-00000003").items():
         torch.testing.assert_close(tensor, final[name], rtol=1e-4, atol=1e-5, msg=name)
+
+
+@pytest.mark.slow
+def test_the_engine_of_an_fp8_model_has_its_bf16_form(
+    settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """It has experts, which vLLM on a CPU must pack again after each update."""
+    run = tmp_path / "run"
+    changed = {"model.path": str(published("qwen3_moe_fp8")), "run.dir": str(run), "data.eval": []}
+    in_driver.train(settings, {**changed, "training.max_steps": 2})
+    lines = read_metrics(run)
+    gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
+    assert len(gaps) == 2
+    assert max(gaps) < 1e-3
 
 
 AGENT = """
