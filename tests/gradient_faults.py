@@ -33,10 +33,10 @@ def _detach_keys(
     return attend(module, query, scale_gradient(key, 0), *more, **options)
 
 
-def _leak(attend: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """The backward pass ignores the boundaries of the sequences."""
+def _ignore_in_backward(names: tuple[str, ...], attend: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """The backward pass ignores the options with these names, so it attends to too many keys."""
     right, _ = attend(*arguments, **options)
-    leaky, _ = attend(*arguments, **options | {"cu_seq_lens_q": None, "cu_seq_lens_k": None})
+    leaky, _ = attend(*arguments, **options | dict.fromkeys(names))
     return right.detach() + (leaky - leaky.detach()), None
 
 
@@ -47,14 +47,23 @@ def _detach_shared_keys(
     return attend(module, query, scale_gradient(key, 0 if has_prefixes else 1), *more, **options)
 
 
-FAULTS: dict[str, Callable[..., Any]] = {"scale": partial(_scale_queries, 2), "leak": _leak, "missing": _detach_keys}
-_OTHER_FAULTS = {"small": partial(_scale_queries, 1.1), "shared": _detach_shared_keys}
+FAULTS: dict[str, Callable[..., Any]] = {
+    "scale": partial(_scale_queries, 2),
+    "leak": partial(_ignore_in_backward, ("cu_seq_lens_q", "cu_seq_lens_k")),
+    "missing": _detach_keys,
+}
+_OTHER_FAULTS = {
+    "small": partial(_scale_queries, 1.1),
+    "shared": _detach_shared_keys,
+    "window": partial(_ignore_in_backward, ("sliding_window",)),
+}
 
 
 def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
     """Within the block, runs that start have a fault in `segments` or `varlen`.
 
-    fault: a key of FAULTS, `small`, `shared` for a fault that only shared prompts have, or empty for none.
+    fault: a key of FAULTS, `small`, `shared` for a fault that only shared prompts have, `window` for one that only
+    sliding windows have, or empty for none.
     """
     if not fault:
         return nullcontext()

@@ -110,6 +110,13 @@ _GEMMA_TOWER: Settings = {
     "position_embedding_size": 16,
     "patch_size": 4,
 }
+_GEMMA_AUDIO_TOWER: Settings = {
+    "hidden_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "subsampling_conv_channels": [8, 4],
+    "output_proj_dims": 32,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +134,7 @@ class Form:
     edits: tuple[Callable[[Tensors, Settings], None], ...] = ()
     tower: Settings | None = None
     is_one_file: bool = False
+    audio_tower: Settings | None = None
 
 
 def _draw(*shape: int) -> torch.Tensor:
@@ -233,7 +241,7 @@ FORMS = {
     "qwen3_5": Form("qwen3_5", _LINEAR_ATTENTION, _QWEN_3_5_EDITS, _QWEN_TOWER),
     "qwen3_5_moe": Form("qwen3_5_moe", _QWEN_3_5_MOE, _QWEN_3_5_EDITS, _QWEN_TOWER),
     "glm4_moe": Form("glm4_moe", _BIASED_ROUTERS, _GLM_EDITS),
-    "gemma4_e": Form("gemma4", _GEMMA_E, (_add_unused_projections,), _GEMMA_TOWER),
+    "gemma4_e": Form("gemma4", _GEMMA_E, (_add_unused_projections,), _GEMMA_TOWER, audio_tower=_GEMMA_AUDIO_TOWER),
     "gemma4_moe": Form("gemma4", _GEMMA_MOE, (), _GEMMA_TOWER),
     "gpt_oss": Form("gpt_oss", _LOCAL_EXPERTS | _WINDOW, (_quantize_to_mxfp4,)),
     "qwen3_moe_fp8": Form("qwen3_moe", _QWEN_MOE, (_quantize_to_fp8,)),
@@ -273,6 +281,8 @@ def _save_with_transformers(form: Form, folder: Path, changes: Settings) -> None
     else:
         is_tied = text["tie_word_embeddings"]
         parts = {"text_config": text, "vision_config": dict(form.tower)}
+        if form.audio_tower:
+            parts["audio_config"] = dict(form.audio_tower)
         config = AutoConfig.for_model(form.model_type, tie_word_embeddings=is_tied, **parts)
         model = AutoModelForImageTextToText.from_config(config, dtype=torch.bfloat16)
     model.save_pretrained(folder, save_original_format=form.tower is None)

@@ -35,10 +35,11 @@ def _describe_qwen_3_5(text: Settings, tower: Settings, *, value_heads: int, is_
     }
 
 
-def _describe_gemma_4(text: Settings, **settings: Any) -> Settings:
-    """Every sixth layer has full attention with heads of 512 dimensions, which is the default of transformers."""
+def _describe_gemma_4(text: Settings, *, audio_config: Settings | None = None, **settings: Any) -> Settings:
+    """Every sixth layer has full attention with heads of 512 dimensions, which is the default of transformers. The
+    towers have its default sizes too."""
     text_config = text | settings | {"final_logit_softcapping": 30.0}
-    return {"model_type": "gemma4", "text_config": text_config, "vision_config": {}}
+    return {"model_type": "gemma4", "text_config": text_config, "vision_config": {}, "audio_config": audio_config}
 
 
 CONFIGS = {
@@ -57,7 +58,7 @@ CONFIGS = {
         "quantization_config": {"quant_method": "mxfp4"},
     },
     "google/gemma-4-E4B-it": _describe_gemma_4(
-        _describe_text(262144, 2560, 10240, 42, 8, 2, 256), num_kv_shared_layers=18
+        _describe_text(262144, 2560, 10240, 42, 8, 2, 256), num_kv_shared_layers=18, audio_config={}
     ),
     "google/gemma-4-26B-A4B-it": _describe_gemma_4(
         _describe_text(262144, 2816, 2112, 30, 16, 8, 256),

@@ -1,6 +1,6 @@
 # LoRA on gemma-4-E4B-it with one GPU of 24 GB.
-# Memory is planned, not measured: 14.4 GiB for the weights, 19.0 GiB at the peak, without CUDA's own memory.
-# The plan omits the audio tower, which is loaded too and adds about 0.6 GiB.
+# Memory is planned, not measured: 14.9 GiB for the weights, 19.5 GiB at the peak, without CUDA's own memory.
+# The weights include the frozen towers for images and audio, with the default sizes of transformers.
 #   raylm train examples/recipes/gemma4_e4b.yaml data.train=YOUR_FILE
 model:
   path: google/gemma-4-E4B-it

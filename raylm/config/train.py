@@ -7,7 +7,7 @@ from typing import Any, Literal, Self
 
 from pydantic import model_validator
 
-from raylm.config.base import BaseConfig, ValueT
+from raylm.config.base import BaseConfig, ValueT, flatten_settings
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
@@ -283,6 +283,15 @@ class TrainConfig(BaseConfig):
             if is_broken(self):
                 raise ValueError(message.format(self, self.training))
         return self
+
+    def flatten_changed_settings(self) -> dict[str, Any]:
+        """Returns the settings that differ from their defaults, as `flatten_settings` does. The learning rate is
+        compared with `default_learning_rate`."""
+        settings = flatten_settings(self, changed=True)
+        settings["optimizer.learning_rate"] = self.optimizer.learning_rate
+        if self.optimizer.learning_rate == self.default_learning_rate:
+            del settings["optimizer.learning_rate"]
+        return settings
 
     def _has(self, setting: str) -> bool:
         """Returns whether `key=value` applies, or without a value whether the setting is used."""

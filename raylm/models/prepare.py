@@ -16,7 +16,7 @@ from raylm.errors import ModelError
 from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.structure import get_decoder_blocks, unwrap_model
-from raylm.models.vision import get_vision_modules
+from raylm.models.vision import find_audio_modules, get_vision_modules
 from raylm.optim.build import matches_name_parts
 from raylm.utils.device import raise_recompile_limit
 
@@ -42,9 +42,11 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
             model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
     elif config.training.method == "trainable_tokens":
         model = add_trainable_tokens(model)
-    elif not config.training.vision_tower:
+    else:
+        for module in find_audio_modules(model).values():
+            module.requires_grad_(False)
         vision_modules = get_vision_modules(model)
-        if vision_modules:
+        if vision_modules and not config.training.vision_tower:
             vision_modules[0].requires_grad_(False)  # the tower; the projector is trained
     if config.training.freeze:
         freeze(model, config.training.freeze)

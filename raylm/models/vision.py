@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from raylm.errors import ModelError
-
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
@@ -23,8 +21,8 @@ def accepts_images(hf_config: "PreTrainedConfig") -> bool:
 
 
 def get_vision_modules(model: "PreTrainedModel") -> tuple[nn.Module, ...]:
-    """Returns the modules that turn images into embeddings: the vision tower first, then the projector. Empty for
-    models that accept only text."""
+    """Returns the modules that turn images into embeddings: the vision tower first, then all other parts outside the
+    text decoder, such as the projector. Empty for models that accept only text."""
     if not accepts_images(model.config):
         return ()
     tower = model.get_encoder("image")
@@ -35,6 +33,12 @@ def get_vision_modules(model: "PreTrainedModel") -> tuple[nn.Module, ...]:
     return tower, *others
 
 
+def find_audio_modules(model: "PreTrainedModel") -> dict[str, nn.Module]:
+    """Returns the audio tower and its projector by their names. They are never trained, because no row has audio."""
+    parts = [part for name, part in model.base_model.named_children() if "audio" in name]
+    return {name: module for name, module in model.named_modules() if module in parts}
+
+
 def build_image_arguments(
     model: "PreTrainedModel", input_ids: Tensor, position_ids: Tensor, seq_lengths: Tensor, images: dict[str, Tensor]
 ) -> dict[str, Tensor]:
@@ -42,15 +46,11 @@ def build_image_arguments(
 
     input_ids, position_ids: (1, tokens).
     images: result of the image processor, or empty.
-
-    Raises ModelError if the model cannot be trained on images.
     """
     if model.config.model_type == "gemma3":
         _select_attention(model, bool(images))
     if not images:
         return {"position_ids": position_ids}
-    if model.config.model_type in ("llama4", "mllama"):
-        raise ModelError(model.name_or_path, "cannot be trained on images.", "Remove them, or use another model.")
     is_image = input_ids == model.config.image_token_id
     if model.config.model_type == "gemma3":
         return {"position_ids": position_ids, "token_type_ids": is_image.long(), **images}
@@ -94,6 +94,11 @@ def build_non_decoder_pattern(model: "PreTrainedModel") -> str | None:
     decoder = model.get_decoder()
     name = next(name for name, module in model.named_modules() if module is decoder)
     return rf"(?!{re.escape(name)}\.).*"
+
+
+def build_audio_pattern(model: "PreTrainedModel") -> str | None:
+    """Returns a regular expression for the names of all modules within `find_audio_modules`. None if there are none."""
+    return "|".join(rf"{re.escape(name)}\..*" for name in find_audio_modules(model)) or None
 
 
 def copy_processor(folder: str, revision: str | None, target: Path) -> None:

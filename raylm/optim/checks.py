@@ -62,14 +62,15 @@ def check_optimizer_use(config: TrainConfig) -> None:
 
 
 def warn_about_default_learning_rate(config: TrainConfig) -> None:
-    """Logs a warning if the default learning rate is used with an optimizer that needs other rates than AdamW."""
+    """Logs a warning if the default learning rate is used, and is outside the suggested range of the optimizer."""
     name = config.optimizer.name
     default = config.default_learning_rate
-    rates = suggest_learning_rates(name, default)
-    if not config.has_learning_rate and rates != suggest_learning_rates("adamw", default):
+    low, high = suggest_learning_rates(name, default)
+    if not config.has_learning_rate and not low <= default <= high:
         logger.warning(
             "The default learning rate, %g, is for adamw. For %s, set optimizer.learning_rate between %g and %g.",
             default,
             name,
-            *rates,
+            low,
+            high,
         )

@@ -194,7 +194,8 @@ class Session:
 
         Every label, pair or row has the same weight, however the rows were divided into calls.
 
-        learning_rate: by default `optimizer.learning_rate`.
+        learning_rate: by default `optimizer.learning_rate`, whose default is that of `objective.name`, also with a
+            loss of your own.
 
         Returns the gradient norm before clipping to `optimizer.max_grad_norm`.
         """

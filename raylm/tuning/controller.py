@@ -77,7 +77,8 @@ class SweepController:
         self._closing_uploaders: list[Uploader] = []
         self._consecutive_failures = 0
         self.interrupted = False
-        journal.write("attempt", format=FORMAT, folder=self.state.folder or os.getcwd(), until=trial_configs.until)
+        folder = self.state.folder or os.getcwd()
+        journal.write("attempt", format=FORMAT, folder=folder, until=trial_configs.until, has_method_rates=True)
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         """Ray Tune pickles its stopper, which refers to the controller. It is never unpickled, so a placeholder is

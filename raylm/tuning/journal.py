@@ -91,6 +91,8 @@ class SweepState:
     seconds: float = 0.0
     folder: str = ""
     until: float = 0.0
+    has_method_rates: bool = False
+    """False for a sweep from a version whose default and suggested learning rates were the same for all methods."""
 
     @property
     def tokens(self) -> int:
@@ -221,6 +223,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
         end_attempt(state)
         state.folder = state.folder or details["folder"]
         state.until = state.until or details.get("until", 0.0)
+        state.has_method_rates = details.get("has_method_rates", False)
     elif event == "trial":
         state.trials[details["number"]] = Trial(**details)
     else:

@@ -10,7 +10,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_metrics
 from tests import in_driver
-from tests.real_sizes import GIB, plan_memory, write_config
+from tests.real_sizes import CONFIGS, GIB, plan_memory, write_config
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples/recipes"
@@ -43,6 +43,13 @@ def test_a_recipe_fits_its_gpu_and_is_in_the_docs(name: str) -> None:
     assert float(peak) + CUDA_GIB <= GPU_GIB[int(gpu)]
     method = load_config(TrainConfig, FOLDER / f"{name}.yaml").training.method
     assert f"/{name}.yaml) | `{method}` | {gpu} GB | {weights} | {peak} |" in (ROOT / "docs/models.md").read_text()
+
+
+def test_the_recipe_of_qwen_3_moe_names_the_host_memory_for_its_experts() -> None:
+    sizes = CONFIGS["Qwen/Qwen3-30B-A3B"]
+    num_matrices = 3 * sizes["num_experts"] * sizes["num_hidden_layers"]
+    num_bytes = 2 * num_matrices * sizes["hidden_size"] * sizes["moe_intermediate_size"]
+    assert f"needs {num_bytes / GIB:.0f} GiB of host memory" in (FOLDER / "qwen3_30b_a3b.yaml").read_text()
 
 
 @pytest.mark.slow

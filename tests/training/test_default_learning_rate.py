@@ -53,9 +53,9 @@ def test_a_resumed_run_keeps_its_rate(tiny_model_dir: Path, tmp_path: Path) -> N
     assert resolve_rate("run.overwrite=true") == 2e-4
 
 
-def test_an_optimizer_with_other_rates_warns_about_the_default(caplog: pytest.LogCaptureFixture) -> None:
-    for overrides in (["optimizer.name=muon"], ["optimizer.name=lion", "optimizer.learning_rate=2e-4"]):
+def test_a_default_outside_the_range_of_the_optimizer_warns(caplog: pytest.LogCaptureFixture) -> None:
+    for overrides in (["optimizer.name=lion"], ["optimizer.name=adafactor", "optimizer.learning_rate=2e-4"]):
         warn_about_default_learning_rate(load_config(TrainConfig, LORA, overrides))
     assert not caplog.messages
-    warn_about_default_learning_rate(load_config(TrainConfig, LORA, ["optimizer.name=lion"]))
-    assert "For lion, set optimizer.learning_rate between 1e-06 and 0.0003." in caplog.text
+    warn_about_default_learning_rate(load_config(TrainConfig, LORA, ["optimizer.name=adafactor"]))
+    assert "For adafactor, set optimizer.learning_rate between 0.001 and 0.1." in caplog.text

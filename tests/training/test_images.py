@@ -18,8 +18,10 @@ from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
+from tests.published import Published
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
@@ -140,6 +142,31 @@ def test_trained_parts(vision_model_dir: Path, tmp_path: Path, options: tuple[st
     module = load_module(make_config(vision_model_dir, tmp_path, *options), CPU, "fp32")
     names = [name for name, _ in module.named_trainable_parameters() if "lm_head" not in name]
     assert {part for part in ("vision_model", "connector", "text_model") if any(part in n for n in names)} == trained
+
+
+@pytest.mark.parametrize(("method", "trains_tower"), [("full", False), ("full", True), ("lisa", False), ("lora", True)])
+def test_an_audio_tower_is_never_trained(method: str, trains_tower: bool, published: Published, tmp_path: Path) -> None:
+    settings = (f"training.method={method}", f"training.vision_tower={trains_tower}")
+    module = load_module(make_config(published("gemma4_e"), tmp_path, *settings), CPU, "fp32")
+    assert any("audio_tower" in name for name, _ in module.named_parameters())
+    trained = " ".join(name for name, _ in module.named_trainable_parameters())
+    assert "audio" not in trained
+    assert "embed_vision" in trained
+    assert ("vision_tower" in trained) == trains_tower
+
+
+def test_images_for_gemma_4_are_refused_when_rows_are_tokenized(published: Published, tmp_path: Path) -> None:
+    source = TokenizerSource(str(published("gemma4_e")), "gemma")
+
+    def count_rows(data: Path) -> int:
+        section = DataConfig(train=str(data), template="chatml")
+        files = list_files(section.train)
+        rows = build_row_tokenizer(files, section, source)
+        return sum(len(rows.tokenize(raw)) for raw in read_files([0], files, section, 0))
+
+    assert count_rows(Path(__file__).parents[2] / "examples/data/identity_eval.json") > 0
+    with pytest.raises(ModelError, match="gemma: raylm cannot train or score models of the type gemma4 on images"):
+        count_rows(write_data(tmp_path, 2))
 
 
 def test_batches_without_images_give_the_projector_a_gradient(vision_model_dir: Path, tmp_path: Path) -> None:

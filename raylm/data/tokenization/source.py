@@ -10,10 +10,14 @@ from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.errors import ModelError
+from raylm.models.folder import read_config_json
 from raylm.models.tokenizer import load_processor, load_tokenizer
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, ProcessorMixin
+
+_UNSUPPORTED_VISION_TYPES = ("gemma4", "gemma4_unified", "llama4", "mllama")
+"""Models whose images need inputs or attention masks that packed batches lack."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +34,12 @@ class TokenizerSource:
         return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
-        """Returns the processor of a vision-language model, or the tokenizer of another model."""
+        """Returns the processor of a vision-language model, or the tokenizer of another model. Raises ModelError if
+        raylm cannot pass images to the model."""
+        model_type = read_config_json(self.folder, self.revision).get("model_type")
+        if model_type in _UNSUPPORTED_VISION_TYPES:
+            problem = f"raylm cannot train or score models of the type {model_type} on images."
+            raise ModelError(self.name, problem, "Remove the images, or use a model that docs/vision.md lists.")
         return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
 

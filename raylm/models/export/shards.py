@@ -110,6 +110,7 @@ def convert_to_stored_tensors(
     blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
     fp32_names = get_fp32_names(unwrapped)
+    buffer_names = {name for name, _ in unwrapped.named_buffers()}
     block_weights: dict[str, Tensor] = {}
     current_block = ""
     for name, tensor in weights:
@@ -122,6 +123,8 @@ def convert_to_stored_tensors(
         current_block = block
         stored_dtype = torch.float32 if name in fp32_names else dtype
         block_weights[name] = tensor.detach().to(stored_dtype) if tensor.is_floating_point() else tensor
+        if name in buffer_names and tensor.isinf().any():  # an open bound, as in the clipped layers of Gemma 4's towers
+            continue
         # The extreme values show it 20 times faster than torch.isfinite(...).all().
         if block_weights[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(block_weights[name]))):
             raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")

@@ -19,7 +19,7 @@ from raylm.errors import ModelError
 from raylm.models.experts.counts import get_experts_per_token
 from raylm.models.experts.products import find_experts, get_matrix_names
 from raylm.models.structure import get_head
-from raylm.models.vision import build_non_decoder_pattern
+from raylm.models.vision import build_audio_pattern, build_non_decoder_pattern
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -45,11 +45,12 @@ class LoraTargets:
 def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower: bool = False) -> LoraTargets:
     """Returns what gets adapters. The model needs no weights.
 
-    vision_tower: whether modules outside the text decoder of a vision-language model get adapters too.
+    vision_tower: whether modules outside the text decoder of a vision-language model get adapters too, except
+        those for audio.
 
     Raises ModelError if a name in `config` has no effect, or if the model does not support the settings.
     """
-    outside = None if vision_tower else build_non_decoder_pattern(model)
+    outside = build_audio_pattern(model) if vision_tower else build_non_decoder_pattern(model)
     head = get_head(model)
     linear = [name for name, module in model.named_modules() if _is_linear(module) and module is not head]
     if config.target_modules == "all-linear":
@@ -58,7 +59,7 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
         entries = list(config.target_modules)
     linear = [name for name in linear if not (outside and re.match(outside, name))]
     if config.target_modules != "all-linear":
-        _check_entries(model, entries, linear, has_tower=outside is not None)
+        _check_entries(model, entries, linear, has_tower=outside is not None and not vision_tower)
     module_entries = [entry for entry in entries if not _is_taken_for_experts(model, entry)]
     modules = [name for name in linear if matches_target(name, module_entries)]
     others = [name for name in linear if matches_target(name, entries) and name not in modules]

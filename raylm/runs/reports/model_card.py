@@ -116,9 +116,7 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
     overridden = {stated.setting for stated in list_overridden_settings(config)}  # also needed if they are defaults
-    if config.optimizer.learning_rate != config.default_learning_rate:
-        overridden.add("optimizer.learning_rate")
-    changed = flatten_settings(config, changed=True)
+    changed = config.flatten_changed_settings()
     changed |= {key: value for key, value in flatten_settings(config).items() if key in overridden}
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import JsonValue
 
-from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
@@ -98,7 +97,7 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
 
 
 def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
-    return {key: "null" if value is None else value for key, value in flatten_settings(config, changed=True).items()}
+    return {key: "null" if value is None else value for key, value in config.flatten_changed_settings().items()}
 
 
 def _describe_state(run: RunDir, events: Sequence[dict[str, Any]]) -> str:

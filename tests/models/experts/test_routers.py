@@ -165,6 +165,16 @@ def test_the_check_of_gradients_finds_faults(fault: str, undecided_model: Path, 
     assert "the run uses eager attention instead" in message
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(("fault", "expected"), [("window", "the run uses eager attention instead"), ("", AGREE)])
+def test_the_check_of_gradients_finds_an_ignored_window(fault: str, expected: str, tmp_path: Path) -> None:
+    model = _build_deep_model(0, num_hidden_layers=3, sliding_window=16)
+    _make_scores_close(model, 0.01).save_pretrained(tmp_path / "model")
+    with plant_fault(fault, "segments"):
+        [message] = _check(tmp_path / "model", tmp_path / "run", CHECK, BF16)
+    assert expected in message
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", SHARDED)
 def test_the_check_of_gradients_passes_with_two_ranks(

@@ -41,7 +41,10 @@ DESCRIPTIONS = {
     "qwen3_5": ("Qwen 3.5", "fp32 tensors in a later file, an MTP layer, a vision tower"),
     "qwen3_5_moe": ("Qwen 3.5 MoE", "fused experts, fp32 tensors, an MTP layer, a vision tower"),
     "glm4_moe": ("GLM 4.5", "fp32 biases of routers, an MTP layer"),
-    "gemma4_e": ("Gemma 4 E2B and E4B", "two sizes of heads, unused projections, embeddings for each layer"),
+    "gemma4_e": (
+        "Gemma 4 E2B and E4B",
+        "two sizes of heads, unused projections, embeddings for each layer, an audio tower",
+    ),
     "gemma4_moe": ("Gemma 4 26B-A4B", "two sizes of heads, fused experts"),
     "gpt_oss": ("GPT-OSS", "MXFP4 experts"),
     "qwen3_moe_fp8": ("Qwen 3 MoE in FP8", "FP8 weights with a scale for each block"),
@@ -54,7 +57,7 @@ SHORT = ("training.max_steps=1", "training.global_batch_size=2", "optimizer.lear
 MTP_LAYER = "model.layers.3."
 """Of GLM."""
 NEVER_TRAINED = (
-    r"^mtp\.|^model\.layers\.3\.|e_score_correction_bias|visual\.blocks|vision_tower"
+    r"^mtp\.|^model\.layers\.3\.|e_score_correction_bias|visual\.blocks|vision_tower|audio"
     r"|language_model\.layers\.[23]\.self_attn\.[kv]_"
 )
 PUBLISHED_SETTINGS = (

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from safetensors.torch import save_file
 from transformers.models.qwen3_5 import modeling_qwen3_5
 
 from raylm.training.planning.memory import Memory
@@ -21,17 +23,28 @@ def _plan(folder: Path, method: str, *settings: str) -> Memory:
 
 @pytest.mark.integration
 def test_the_weights_of_gemma_4_e4b_with_lora_are_below_15_gib(tmp_path: Path) -> None:
-    """With its two embedding tables in fp32, they would be 20.9 GiB."""
+    """With its two embedding tables in fp32, they would be more than 21 GiB."""
     config = make_config(write_config("google/gemma-4-E4B-it", tmp_path), tmp_path, "training.method=lora")
     module, _ = build_meta_module(config, "bf16")
+    assert any("audio_tower" in name for name, _ in module.named_parameters())
     assert 14 * GIB < sum(weight.nbytes for weight in module.parameters()) < 15 * GIB
+
+
+@pytest.mark.integration
+def test_an_fp32_tensor_in_the_first_file_does_not_double_the_weights_of_qwen_3_5(tmp_path: Path) -> None:
+    """In fp32, they would be 17 GiB."""
+    tensors = {"A_log": torch.zeros(1), "weight": torch.zeros(8, 8, dtype=torch.bfloat16)}
+    save_file(tensors, tmp_path / "model.safetensors")
+    config = make_config(write_config("Qwen/Qwen3.5-4B", tmp_path), tmp_path, "training.method=lora")
+    module, _ = build_meta_module(config, "bf16")
+    assert sum(weight.nbytes for weight in module.parameters()) / GIB == pytest.approx(8.6, abs=0.1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "method", "weights_gib", "max_peak_gib"),
     [
-        ("google/gemma-4-E4B-it", "qlora", 8.9, 15),
+        ("google/gemma-4-E4B-it", "qlora", 9.5, 15),
         ("google/gemma-4-26B-A4B-it", "qlora", 13.9, 19),
         ("Qwen/Qwen3-30B-A3B", "lora", 56.9, 62),
     ],
