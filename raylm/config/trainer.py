@@ -235,7 +235,7 @@ class LoraConfig(BaseConfig):
     """Dropout on the input of the adapters. Only for `objective.name=sft`; the others train without dropout."""
     target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
     """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and routers. In
-    mixture-of-experts models, it includes shared experts and dense feed-forward layers only with `expert_rank`."""
+    most mixture-of-experts models, it includes feed-forward layers only with `expert_rank`."""
     expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
     """Rank of the adapters of each expert in a mixture-of-experts model. 0: experts are not trained. `auto`: `rank`
     divided by the number of experts per token. Servers then need the exported model instead of the adapter."""

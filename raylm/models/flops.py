@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from raylm.models.experts.counts import get_experts_per_token
 from raylm.models.experts.lora import find_expert_adapters
 from raylm.models.nf4 import count_elements
+from raylm.models.sizes import get_experts_per_token
 from raylm.models.structure import get_head, unwrap_model
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from raylm.models.folder import has_score_head, hide_progress_bars, is_adapter, 
 from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
-from raylm.models.structure import list_head_dims
+from raylm.models.sizes import list_head_dims
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import (
     find_main_dtype,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.folder import read_config_json
-from raylm.models.structure import list_head_dims
+from raylm.models.sizes import list_head_dims
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig

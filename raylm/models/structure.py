@@ -12,7 +12,7 @@ from raylm.errors import ModelError
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedConfig, PreTrainedModel
+    from transformers import PreTrainedModel
 
 
 class OutputLayer(NamedTuple):
@@ -31,27 +31,6 @@ class OutputLayer(NamedTuple):
 def unwrap_model(model: "PreTrainedModel | PeftModel") -> "PreTrainedModel":
     """Returns the transformers model inside a PEFT model, or the model itself."""
     return model.get_base_model() if hasattr(model, "get_base_model") else model
-
-
-def list_layer_configs(hf_config: "PreTrainedConfig") -> list["PreTrainedConfig"]:
-    """Returns the configuration of each decoder block, or a single one if all blocks have the same.
-
-    Read the sizes of heads and windows from these. If a setting differs by layer, as in Gemma 4, the configuration of
-    the model raises an error for it, even in `getattr` with a default.
-    """
-    text_config = hf_config.get_text_config()
-    return list(text_config.per_layer_config) if text_config.is_heterogeneous else [text_config]
-
-
-def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
-    """Returns the different sizes of attention heads in ascending order. Empty for a model without attention."""
-    sizes = set()
-    for layer in list_layer_configs(hf_config):
-        if getattr(layer, "head_dim", None):
-            sizes.add(layer.head_dim)
-        elif getattr(layer, "num_attention_heads", None):
-            sizes.add(layer.hidden_size // layer.num_attention_heads)
-    return sorted(sizes)
 
 
 def get_decoder_blocks(model: "PreTrainedModel | PeftModel") -> nn.ModuleList:

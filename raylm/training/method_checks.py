@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
+from raylm.models.experts.lora import find_expert_adapters, find_weight_adapters
 from raylm.models.experts.products import find_experts
 from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
-from raylm.models.lora.targets import resolve_expert_rank, select_targets
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
@@ -21,7 +21,8 @@ from raylm.optim.registry import get_optimizer_spec
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
-    from transformers import PretrainedConfig, PreTrainedModel
+    from peft import PeftModel
+    from transformers import PretrainedConfig
 
 logger = logging.getLogger(__name__)
 
@@ -47,14 +48,14 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     model = build_meta_model(config.model, model_config, scores=scores)
     if method.adapter:
         check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
-        _check_expert_adapters(config, model)
         if method.quantized:
             check_quantizable(model)
             report_unquantized_weights(model)
-        if quantization_config:
-            _check_targets_of_quantized_base(config, model)
-    if has_patterns or (method.adapter and config.lora_or_default.adapter):
+    adapts_mixture = method.adapter and bool(find_experts(model))
+    if has_patterns or adapts_mixture or config.lora_or_default.adapter:
         model = prepare_model(model, config)
+    if adapts_mixture:
+        _check_expert_adapters(config, model, is_quantized=bool(quantization_config))
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
@@ -108,18 +109,24 @@ def check_compiler() -> None:
         ) from None
 
 
-def _check_expert_adapters(config: TrainConfig, model: "PreTrainedModel") -> None:
-    """Logs whether LoRA trains the experts of a model. Raises ConfigError if the optimizer cannot train them."""
-    if not find_experts(model):
-        return
-    rank = resolve_expert_rank(model, config.lora_or_default)
-    if not rank:
+def _check_expert_adapters(config: TrainConfig, model: "PeftModel", *, is_quantized: bool) -> None:
+    """Logs whether LoRA trains the experts of a model. Raises RaylmError if its adapters cannot be trained.
+
+    is_quantized: whether the files have 4-bit linear modules. PEFT would adapt the packed shape of their weights.
+    """
+    if is_quantized and (names := list(find_weight_adapters(model))):
+        problem = f"is quantized, and PEFT cannot adapt its {names[0].removeprefix('base_model.model.')}."
+        remedy = "Use the original model, or list only modules of attention in lora.target_modules."
+        raise ModelError(config.model.path, problem, remedy)
+    layers = find_expert_adapters(model)
+    if not layers:
         logger.info("The experts get no adapters. lora.expert_rank=auto also trains them.")
         return
     if get_optimizer_spec(config.optimizer.name).mixes_rows:
         problem = "would treat the adapters of all experts of a layer as one matrix."
         remedy = "Set optimizer.name=adamw, or lora.expert_rank=0."
         raise ConfigError(f"optimizer.name={config.optimizer.name}", problem, remedy)
+    rank = layers[0].r[model.active_adapter]
     logger.info("Each expert gets adapters of rank %d. Serve the exported model, not the adapter.", rank)
 
 
@@ -136,13 +143,3 @@ def _check_quantized_base(config: TrainConfig, quantization_config: dict[str, An
         )
     merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
     logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)
-
-
-def _check_targets_of_quantized_base(config: TrainConfig, model: "PreTrainedModel") -> None:
-    """Raises ModelError if PEFT would get a 4-bit linear module as a parameter, whose packed shape it would adapt."""
-    targets = select_targets(model, config.lora_or_default, vision_tower=config.training.vision_tower)
-    weights = sorted(name for name in targets.parameter_names if name.endswith(".weight"))
-    if weights:
-        problem = f"is quantized, and PEFT cannot adapt its {weights[0].removesuffix('.weight')}."
-        remedy = "Use the original model, or list only modules of attention in lora.target_modules."
-        raise ModelError(config.model.path, problem, remedy)

@@ -62,10 +62,19 @@ def test_methods(method: str, precision: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
-def test_quantized_experts(precision: str, published: Callable[[str], Path], tmp_path: Path) -> None:
+@pytest.mark.parametrize("expert_rank", [0, 2])
+def test_quantized_experts(precision: str, expert_rank: int, published: Callable[[str], Path], tmp_path: Path) -> None:
     pytest.importorskip("bitsandbytes")
-    run = [*METHODS["qlora"], f"model.path={published('qwen3_moe')}"]
+    run = [*METHODS["qlora"], f"model.path={published('qwen3_moe')}", f"lora.expert_rank={expert_rank}"]
     _assert_same_losses(tmp_path, run, [], Rows(), precision)
+
+
+@pytest.mark.parametrize("compiles", [False, True])
+@pytest.mark.parametrize("rank", [2, 8])
+def test_adapters_on_experts(rank: int, compiles: bool, published: Callable[[str], Path], tmp_path: Path) -> None:
+    """Rank 2 is padded for the kernel of grouped products."""
+    run = [*METHODS["lora"], f"model.path={published('qwen3_moe')}", f"lora.expert_rank={rank}"]
+    _assert_same_losses(tmp_path, run, [f"training.compile={compiles}"], Rows(), "bf16")
 
 
 @pytest.mark.parametrize(

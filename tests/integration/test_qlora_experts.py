@@ -22,11 +22,12 @@ from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import make_reference_caches
 from raylm.training.fingerprint import check_checkpoint, compute_settings_fingerprint
+from raylm.training.job import NodeShare, WorkerJob
 from raylm.training.method_checks import check_method
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.resume import ResumePoint
-from raylm.training.worker.memory import RankMemory
+from raylm.training.worker.memory import RankMemory, choose_experts_folder
 from raylm.weights.merge import run_merge
 from tests.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.published import build_published, read_tensors
@@ -184,6 +185,20 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
     assert {Path(file).parent.name for file in files} == {"files"}
     assert caplog.text.count("each rank needs that much disk space") == 1
     np.testing.assert_array_equal(*curves)
+
+
+def _choose_with_memory(rank: int, world_size: int, config: TrainConfig, kib: int) -> Path | None:
+    job = WorkerJob(config, RunDir(Path(config.run.dir)), 1, 1, {}, None)
+    memory = RankMemory(f"node {rank}", None, 1024 * kib, 1024 * kib)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_: memory)
+        return choose_experts_folder(job, torch.device("cpu"), NodeShare(), rank=rank, world_size=world_size)
+
+
+def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path, tmp_path: Path, pool: Ranks) -> None:
+    config = make_config(model, tmp_path, *QLORA, "training.strategy=fsdp", "cluster.num_workers=2")
+    assert pool.run(2, _choose_with_memory, config, 250) == [None, None]
+    assert pool.run(2, _choose_with_memory, config, 225) == [tmp_path, tmp_path]
 
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:

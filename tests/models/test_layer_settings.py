@@ -14,7 +14,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import load_as_stored, load_model, load_model_config, select_attention
-from raylm.models.structure import list_head_dims
+from raylm.models.sizes import list_head_dims
 from raylm.objectives.module import LossModule, try_shared_prompts
 from raylm.weights.draft_model import check_separable_layers, keep_layers
 from tests.published import build_published

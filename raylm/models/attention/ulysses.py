@@ -16,7 +16,7 @@ from torch.autograd.function import FunctionCtx
 
 from raylm.errors import ModelError
 from raylm.models.attention.state_space import find_mixers
-from raylm.models.structure import list_layer_configs
+from raylm.models.sizes import list_layer_configs
 from raylm.models.vision import accepts_images
 
 if TYPE_CHECKING:

@@ -25,25 +25,36 @@ def find_expert_adapters(model: nn.Module) -> list["ParamWrapper"]:
     """Returns the layers of PEFT that adapt the matrices of experts. Each layer of experts has two, one in the
     other."""
     experts = set(find_experts(model).values())
-    layers = _find_parameter_adapters(model)
+    layers = _find_parameter_adapters(model).values()
     return [layer for layer in layers if layer.get_base_layer() in experts and layer.num_experts > 1]
 
 
+def find_weight_adapters(model: nn.Module) -> dict[str, "ParamWrapper"]:
+    """Returns by name the layers of PEFT that adapt the weight of a linear module as a parameter (lora/targets.py)."""
+    layers = _find_parameter_adapters(model)
+    return {name: layer for name, layer in layers.items() if type(layer.base_layer) is nn.Linear}
+
+
 def use_low_rank_products(model: nn.Module) -> None:
-    """Replaces the forward pass of the adapters that PEFT has added to parameters: to the matrices of experts, and to
-    the weights of linear modules (lora/targets.py)."""
+    """Replaces the forward pass of the adapters on the matrices of experts and on the weights of linear modules."""
     for layer in find_expert_adapters(model):
         use_grouped_products(layer)
         layer.forward = partial(_call_experts, layer)
         layer.lora_A[_ADAPTER].forward = partial(_multiply_a, layer.lora_A[_ADAPTER])
         layer.lora_B[_ADAPTER].forward = partial(_multiply_b, layer.lora_B[_ADAPTER])
-    for layer in _find_parameter_adapters(model):
-        if type(layer.base_layer) is nn.Linear:
-            layer.forward = partial(_call_linear, layer)
+    for layer in find_weight_adapters(model).values():
+        layer.forward = partial(_call_linear, layer)
 
 
-def _find_parameter_adapters(model: nn.Module) -> list["ParamWrapper"]:
-    return [module for module in model.modules() if hasattr(module, "parameter_name")]
+def list_other_parameter_adapters(model: nn.Module) -> list[str]:
+    """Returns the names of the adapters on parameters that keep PEFT's forward pass, such as those on routers. It works
+    neither with ZeRO-3 nor with 4-bit weights."""
+    replaced = {*find_expert_adapters(model), *find_weight_adapters(model).values()}
+    return [name for name, layer in _find_parameter_adapters(model).items() if layer not in replaced]
+
+
+def _find_parameter_adapters(model: nn.Module) -> dict[str, "ParamWrapper"]:
+    return {name: module for name, module in model.named_modules() if hasattr(module, "parameter_name")}
 
 
 def _is_active(layer: "ParamWrapper") -> bool:

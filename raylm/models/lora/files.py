@@ -17,8 +17,8 @@ from typing import Any, BinaryIO
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.experts.counts import has_experts
 from raylm.models.folder import read_config_json
+from raylm.models.sizes import has_experts
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 
 logger = logging.getLogger(__name__)
@@ -31,6 +31,7 @@ SERVABLE_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
 
 Shape = tuple[int, ...]
 
+TRAIN_ON_MERGED = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
 _MERGE = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
 _COPY = "Copy the adapter folder again."
 _MAX_HEADER_BYTES = 100 * 2**20
@@ -189,8 +190,7 @@ def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str
     if base and not problem:
         problem = f"contains a weight of the base ({base})"
     if problem:
-        remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
-        raise ModelError(where, f"{problem}, which raylm does not train.", remedy)
+        raise ModelError(where, f"{problem}, which raylm does not train.", TRAIN_ON_MERGED)
 
 
 def make_pickle_error(where: str) -> ModelError:

@@ -14,12 +14,12 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.experts.lora import use_low_rank_products
+from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_model
 from raylm.models.lora.apply import list_embedding_layers, untie_adapted
-from raylm.models.lora.files import CONFIG_FILE, check_not_merged, read_adapter, warn_about_layers
+from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, check_not_merged, read_adapter, warn_about_layers
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
 if TYPE_CHECKING:
@@ -110,7 +110,13 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
             folder,
             len(new_token_ids),
         )
-    return load_peft_adapter(model, folder, peft_config, trainable=True)
+    peft_model = load_peft_adapter(model, folder, peft_config, trainable=True)
+    if untrainable := list_other_parameter_adapters(peft_model):
+        problem = (
+            f"adapts a parameter of {untrainable[0].removeprefix('base_model.model.')}, which raylm does not train."
+        )
+        raise ModelError(str(folder), problem, TRAIN_ON_MERGED)
+    return peft_model
 
 
 def load_base_with_adapter(config: ModelConfig, folder: Path, *, num_tokens: int) -> "PeftModel":

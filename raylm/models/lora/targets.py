@@ -16,8 +16,8 @@ from torch import nn
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.experts.counts import get_experts_per_token
 from raylm.models.experts.products import find_experts, get_matrix_names
+from raylm.models.sizes import get_experts_per_token
 from raylm.models.structure import get_head
 from raylm.models.vision import build_non_decoder_pattern
 
@@ -72,7 +72,7 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
         )
     weights = [f"{name}.weight" for name in others]
     expert_entries = sorted({".".join(name.split(".")[-2:]) for name in experts})
-    expert_rank = resolve_expert_rank(model, config)
+    expert_rank = _resolve_expert_rank(model, config)
     return LoraTargets(
         parameter_names=frozenset([*weights, *experts]),
         target_modules=module_entries,
@@ -92,17 +92,17 @@ def check_adapted(peft_model: "PeftModel", targets: LoraTargets) -> None:
         raise ModelError("lora.target_modules", problem, "List other modules, such as those of attention.")
 
 
-def resolve_expert_rank(model: "PreTrainedModel", config: LoraConfig) -> int:
+def matches_target(name: str, targets: Sequence[str]) -> bool:
+    """Returns whether the name of a module is one of the targets, or ends with one after a dot."""
+    return any(name == target or name.endswith(f".{target}") for target in targets)
+
+
+def _resolve_expert_rank(model: "PreTrainedModel", config: LoraConfig) -> int:
     """Returns the rank of the adapters of each expert, 0 for none. With `auto`, the experts of a token together have
     `lora.rank` ("LoRA Without Regret", Schulman et al. 2025)."""
     if config.expert_rank != "auto":
         return config.expert_rank
     return math.ceil(config.rank / (get_experts_per_token(model.config) or 1))
-
-
-def matches_target(name: str, targets: Sequence[str]) -> bool:
-    """Returns whether the name of a module is one of the targets, or ends with one after a dot."""
-    return any(name == target or name.endswith(f".{target}") for target in targets)
 
 
 def _resolve_expert_alpha(config: LoraConfig, expert_rank: int) -> float:
@@ -171,7 +171,7 @@ def _check_entries(model: "PreTrainedModel", entries: Sequence[str], linear: Seq
         return
     remedy = f"Its linear modules are {', '.join(sorted({name.rpartition('.')[2] for name in linear}))}."
     if find_experts(model):
-        remedy += " To train its experts, set lora.expert_rank=auto."
+        remedy += " Remove the others: experts get their adapters from lora.expert_rank=auto."
     problem = f"{', '.join(missing)} match no linear module of the {'text decoder' if has_tower else 'model'}."
     raise ModelError("lora.target_modules", problem, remedy)
 

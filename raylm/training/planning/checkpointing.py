@@ -15,7 +15,7 @@ from raylm.errors import first_line
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.attention.state_space import find_mixers
 from raylm.models.load import build_meta_model, select_attention
-from raylm.models.structure import list_layer_configs
+from raylm.models.sizes import list_layer_configs
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.roles import make_teacher_use
 from raylm.utils.formatting import format_gib

@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
 from raylm.models.nf4 import count_original_elements
-from raylm.models.structure import list_head_dims
+from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
 from raylm.objectives.module import LossModule

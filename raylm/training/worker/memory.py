@@ -76,14 +76,15 @@ def choose_experts_folder(
     """Returns the run directory if the experts of QLoRA do not fit into host memory before they are quantized, else
     None. They need four times the memory then. All ranks must call it before they load the model."""
     config = job.config
-    if config.shards_weights:  # a rank copies only its own experts
-        return None
     num_weights = count_quantized_expert_weights(config)
     if not num_weights:
         return None
     num_bytes = num_weights * read_stored_dtype(config.model).itemsize
     limits = find_limits(_measure_all_ranks(device, share, world_size), has_engines=False)
-    if num_bytes <= _HOST_SHARE_OF_EXPERTS * limits.host:
+    num_shards = 1
+    if config.shards_weights:  # a rank copies only its own experts
+        num_shards = config.fsdp_or_default.shard_size or world_size
+    if num_bytes / num_shards <= _HOST_SHARE_OF_EXPERTS * limits.host:
         return None
     if rank == 0:
         logger.info(

@@ -5,9 +5,9 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+import peft
 import pytest
 import torch
-from peft import PeftModel
 from torch import Tensor
 
 from raylm.config.shared import ModelConfig
@@ -29,9 +29,10 @@ from raylm.utils.device import autocast
 from raylm.weights.merge import run_merge
 from tests.gentle import LORA, load, train_and_export
 from tests.models.experts.test_products import GroupedProducts
+from tests.models.test_families import FAMILIES, _model
 from tests.published import FORMS, Published, build_published
 from tests.tiny import build_tokenizer
-from tests.training.support import CPU, make_config
+from tests.training.support import CPU, Rows, make_config, run_in_process
 
 SEQUENCES = [torch.randint(3, 300, (size,), generator=torch.Generator().manual_seed(size)) for size in (21, 6, 30)]
 BATCH = collate([ids.int().numpy() for ids in SEQUENCES], [(ids > 0).numpy() for ids in SEQUENCES])
@@ -53,7 +54,7 @@ def load_with_peft(base: Path, adapter: Path) -> Any:
     model = load_model(ModelConfig(path=str(base), attention="eager"), CPU, experts_implementation="eager")
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=r"The following \w+ keys did not match")
-        return PeftModel.from_pretrained(model, adapter, is_trainable=True)
+        return peft.PeftModel.from_pretrained(model, adapter, is_trainable=True)
 
 
 def get_gradients(model: Any) -> dict[str, Tensor]:
@@ -189,6 +190,7 @@ def test_refusals(form: str, settings: list[str], message: str, published: Publi
         check(*settings)
 
 
+@pytest.mark.integration
 def test_a_run_exports_and_merges_its_experts_and_its_adapter_continues(
     published: Published, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -213,6 +215,28 @@ def test_a_run_exports_and_merges_its_experts_and_its_adapter_continues(
     file.write_text(json.dumps(json.loads(file.read_text()) | {"target_parameters": ["mlp.gate.weight"]}))
     with pytest.raises(ModelError, match="which raylm does not train"):
         adopt_adapter_settings(LoraConfig(adapter=str(run / "adapter")))
+
+
+def test_an_adapter_on_the_experts_of_llama_4_is_not_continued(tmp_path: Path) -> None:
+    """They lack the interface that raylm's forward pass needs."""
+    settings = FAMILIES["llama4_text"].settings
+    peft_config = peft.LoraConfig(target_modules=[], target_parameters=["experts.down_proj"])
+    peft.get_peft_model(_model("llama4_text", settings), peft_config).save_pretrained(tmp_path)
+    with pytest.raises(ModelError, match=r"a parameter of model\.layers\.0\.feed_forward\.experts, which raylm does"):
+        continue_adapter(_model("llama4_text", settings), adopt_adapter_settings(LoraConfig(adapter=str(tmp_path))))
+
+
+@pytest.mark.slow
+def test_compiled_blocks_take_the_same_steps(tmp_path: Path) -> None:
+    base = build_published(
+        "glm4_moe", tmp_path / "base", n_routed_experts=8, num_experts_per_tok=2, num_hidden_layers=2
+    )
+    losses = []
+    for compiles in (False, True):
+        settings = (*LORA, "lora.expert_rank=2", "training.max_steps=3", f"training.compile={compiles}")
+        lines = run_in_process(make_config(base, tmp_path / str(compiles), *settings), Rows())
+        losses.append([line["train/loss"] for line in lines if "train/loss" in line])
+    assert losses[1] == pytest.approx(losses[0], rel=1e-5)
 
 
 def test_on_cpus_a_model_with_experts_is_served_without_adapters(published: Published) -> None:

@@ -66,7 +66,7 @@ def losses(
 def strategy_of(config: TrainConfig, world_size: int) -> Any:
     """Returns the strategy of a configuration, with its model."""
     from raylm.models.load import load_model
-    from raylm.models.structure import list_head_dims
+    from raylm.models.sizes import list_head_dims
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
     from raylm.training.strategies.registry import build_strategy

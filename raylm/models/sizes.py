@@ -1,0 +1,44 @@
+"""Reads sizes from the configuration of a model, for which families have different settings. Imports no torch."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+_EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
+"""Names for the number of experts per token in configurations of transformers."""
+
+
+def list_layer_configs(hf_config: "PreTrainedConfig") -> list["PreTrainedConfig"]:
+    """Returns the configuration of each decoder block, or a single one if all blocks have the same.
+
+    Read the sizes of heads and windows from these. If a setting differs by layer, as in Gemma 4, the configuration of
+    the model raises an error for it, even in `getattr` with a default.
+    """
+    text_config = hf_config.get_text_config()
+    return list(text_config.per_layer_config) if text_config.is_heterogeneous else [text_config]
+
+
+def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
+    """Returns the different sizes of attention heads in ascending order. Empty for a model without attention."""
+    sizes = set()
+    for layer in list_layer_configs(hf_config):
+        if getattr(layer, "head_dim", None):
+            sizes.add(layer.head_dim)
+        elif getattr(layer, "num_attention_heads", None):
+            sizes.add(layer.hidden_size // layer.num_attention_heads)
+    return sorted(sizes)
+
+
+def get_experts_per_token(hf_config: "PreTrainedConfig") -> int | None:
+    """Returns the number of experts that process a token, or None if the configuration of the model has none."""
+    text_config = hf_config.get_text_config()
+    count = next(filter(None, (getattr(text_config, key, None) for key in _EXPERTS_PER_TOKEN)), None)
+    return max(count) if isinstance(count, list) else count  # Hunyuan has one for each layer
+
+
+def has_experts(config_json: Mapping[str, Any]) -> bool:
+    """Returns whether the content of a config.json describes a mixture-of-experts model."""
+    text_config = config_json.get("text_config") or config_json
+    return any(text_config.get(key) for key in _EXPERTS_PER_TOKEN)
