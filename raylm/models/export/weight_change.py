@@ -47,6 +47,8 @@ def _measure_tensor_fraction(base: Tensor, trained: Tensor, stored: Tensor) -> t
     full = 0.0
     num_changed = 0
     for before, after, rounded in zip(*chunks, strict=True):
+        if before.isinf().any():  # an open bound of a clipped layer, whose change would be NaN
+            continue
         change = after.cpu().float() - before.float()
         # The rounding error of an fp32 base is no part of the change.
         remaining = rounded.cpu().float() - before.to(stored.dtype).float()
