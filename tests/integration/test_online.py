@@ -86,12 +86,14 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
 
 
 @pytest.mark.slow
-def test_the_engine_of_an_fp8_model_has_its_bf16_form(
-    settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
+@pytest.mark.parametrize("name", ["qwen3_moe_fp8", "gpt_oss"])
+def test_the_engine_of_a_converted_model_has_its_trained_weights(
+    name: str, settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    """It has experts, which vLLM on a CPU must pack again after each update."""
+    """vLLM on a CPU must pack experts again after each update. It loads the experts and the attention sinks of gpt-oss
+    in its own way."""
     run = tmp_path / "run"
-    changed = {"model.path": str(published("qwen3_moe_fp8")), "run.dir": str(run), "data.eval": []}
+    changed = {"model.path": str(published(name)), "run.dir": str(run), "data.eval": []}
     in_driver.train(settings, {**changed, "training.max_steps": 2})
     lines = read_metrics(run)
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
