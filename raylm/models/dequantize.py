@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
-from raylm.models.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
+from raylm.models.folder import convert_once, copy_model_files, digest_file, get_user_cache, list_small_files, read_json
 from raylm.utils.formatting import format_gib
 from raylm.utils.locks import work_folder
 
@@ -106,6 +106,13 @@ def convert_to_bf16(folder: Path, files: Sequence[Path], name: str) -> Path:
     return convert_once(f"{_identify(folder, files)}-{_CONVERSION}", partial(_write_folder, folder, files, name))
 
 
+def find_converted_snapshot(snapshot: Path) -> Path | None:
+    """Returns the bf16 form of a snapshot in the cache of the hub, if it exists. The snapshot needs no weights."""
+    name = _name_snapshot(snapshot)
+    folder = get_user_cache() / f"{name}-{_CONVERSION}"
+    return folder if name and folder.is_dir() else None
+
+
 def _get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
     text_config = config_json.get("text_config")
     parts = (config_json, text_config if isinstance(text_config, Mapping) else {})
@@ -113,11 +120,18 @@ def _get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
     return next((candidate for candidate in candidates if isinstance(candidate, Mapping)), {})
 
 
+def _name_snapshot(folder: Path) -> str | None:
+    """Returns the repository and the commit of a snapshot in the cache of the hub, and None for other folders."""
+    repository = folder.parent.parent.name
+    if folder.parent.name == "snapshots" and repository.startswith("models--"):
+        return f"{repository.removeprefix('models--')}-{folder.name[:12]}"
+    return None
+
+
 def _identify(folder: Path, files: Sequence[Path]) -> str:
     """Returns a name that changes with any byte of the model."""
-    repository = folder.parent.parent.name
-    if folder.parent.name == "snapshots" and repository.startswith("models--"):  # named after its commit
-        return f"{repository.removeprefix('models--')}-{folder.name[:12]}"
+    if name := _name_snapshot(folder):
+        return name
     digests = {str(file.relative_to(folder)): digest_file(file) for file in (*files, *list_small_files(folder))}
     return f"{folder.name}-{hashlib.sha256(json.dumps(digests, sort_keys=True).encode()).hexdigest()[:12]}"
 

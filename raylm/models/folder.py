@@ -42,6 +42,8 @@ _EXPORTS = ("export", "best/export")
 _CONVERSION = "v3"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
+_COMMIT = "_commit_hash"
+"""Attribute of a transformers configuration. transformers does not set it, and never writes it to config.json."""
 _INDEX = "model.safetensors.index.json"
 _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
@@ -158,6 +160,18 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
         return revision
     config_file = try_to_load_from_cache(path, "config.json", revision=revision)
     return Path(config_file).parent.name if isinstance(config_file, str) else revision
+
+
+def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
+    """Records in a loaded configuration from where exports take further files, and what adapters name as their base.
+    That is never the bf16 form of an FP8 or MXFP4 model, which only this machine has."""
+    hf_config.name_or_path = resolve_model_folder(path, revision, needs_weights=False)
+    setattr(hf_config, _COMMIT, find_downloaded_commit(path, revision))
+
+
+def get_loaded_commit(hf_config: "PreTrainedConfig") -> str | None:
+    """Returns the commit that `record_origin` has recorded for a hub model."""
+    return getattr(hf_config, _COMMIT, None)
 
 
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
@@ -387,7 +401,7 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     base = {}
     if hf_config is not None and hf_config.name_or_path:
         with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
-            base = read_config_json(hf_config.name_or_path)
+            base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
     add_config_keys(config, base, hf_config)
     add_tokenizer_keys(tokenizer_config)
     for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):

@@ -18,7 +18,14 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.dequantize import describe_converted
-from raylm.models.folder import has_score_head, hide_progress_bars, is_adapter, read_json, resolve_model_folder
+from raylm.models.folder import (
+    has_score_head,
+    hide_progress_bars,
+    is_adapter,
+    read_json,
+    record_origin,
+    resolve_model_folder,
+)
 from raylm.models.generation_config import check_generation_config, repair_generation_config
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
@@ -60,6 +67,7 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
         raise _make_load_error(config.path, error) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
+    record_origin(hf_config, config.path, config.revision)
     describe_converted(hf_config)
     if config.rope is not None:
         scale_rope(hf_config, config.rope, config.path)
@@ -392,9 +400,8 @@ def _from_pretrained(
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
     model = loaded[0] if options.get("output_loading_info") else loaded
-    # Adapters name this as their base. It must not be a converted folder, which only this machine has.
-    model.name_or_path = resolve_model_folder(model_config.path, model_config.revision)
-    model.config.name_or_path = model.name_or_path
+    record_origin(model.config, model_config.path, model_config.revision)
+    model.name_or_path = model.config.name_or_path
     tensors = read_headers(find_weight_files(model_config, download=False))
     restore_fp32_weights(model, tensors)
     record_file_layout(model, tensors)

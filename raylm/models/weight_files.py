@@ -18,8 +18,8 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.dequantize import check_convertible, convert_to_bf16, needs_conversion
-from raylm.models.folder import SMALL_FILES, read_config_json, read_json, resolve_model_folder
+from raylm.models.dequantize import check_convertible, convert_to_bf16, find_converted_snapshot, needs_conversion
+from raylm.models.folder import SMALL_FILES, fetch_model_files, read_config_json, read_json, resolve_model_folder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -106,10 +106,12 @@ def resolve_weights_folder(config: ModelConfig) -> str:
     location = resolve_model_folder(config.path, config.revision)
     if not is_converted(config):
         return location
+    if converted := _find_converted_commit(config):
+        return str(converted)
     check_convertible(_read_config_json(config), (), config.path)  # before the download
     folder = Path(location)
     if not folder.is_dir():
-        folder = _download_model(location, config.revision)
+        folder = download_model(location, config.revision)
     files = list_weight_files(folder)
     if not files or not all(file.is_file() for file in files):
         raise ModelError(config.path, "has no complete weights (*.safetensors).", "Copy or download it again.")
@@ -119,10 +121,11 @@ def resolve_weights_folder(config: ModelConfig) -> str:
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns the files from which transformers reads the weights: see `find_original_files`. For FP8 and MXFP4 models,
     they are the converted ones, and the originals are converted if this machine has them."""
-    files = find_original_files(config, download=download)
-    if files and is_converted(config):
+    if not is_converted(config):
+        return find_original_files(config, download=download)
+    if _find_converted_commit(config) or find_original_files(config, download=download):
         return list_weight_files(Path(resolve_weights_folder(config)))
-    return files
+    return []
 
 
 def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
@@ -153,6 +156,27 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
             return []
     files = list_weight_files(folder)
     return files if all(file.is_file() for file in files) else []
+
+
+def download_model(name: str, revision: str | None = None) -> Path:
+    """Returns the snapshot of a hub model. Skips further copies of the weights, such as `original/` of gpt-oss.
+
+    If the hub cannot be reached, a snapshot with the weights and the tokenizer is enough. Raises ModelError.
+    """
+    from huggingface_hub import snapshot_download
+    from huggingface_hub.errors import LocalEntryNotFoundError
+
+    try:
+        patterns = [*SMALL_FILES, "*.py", "modules.json", "model.safetensors.index.json"]
+        folder = Path(snapshot_download(name, revision=revision, allow_patterns=patterns))
+        patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
+        return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))
+    except OSError as error:
+        if isinstance(error, LocalEntryNotFoundError):  # the patterns also match files that transformers does not fetch
+            files = find_original_files(ModelConfig(path=name, revision=revision), download=False)
+            if files and files[0].with_name("tokenizer_config.json").is_file():
+                return files[0].parent
+        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or hub id.") from None
 
 
 def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
@@ -254,17 +278,10 @@ def _read_config_json(config: ModelConfig) -> dict[str, Any]:
     return read_config_json(resolve_model_folder(config.path, config.revision, needs_weights=False), config.revision)
 
 
-def _download_model(name: str, revision: str | None) -> Path:
-    """Returns the snapshot of a hub model. Skips further copies of the weights, such as `original/` of gpt-oss."""
-    from huggingface_hub import snapshot_download
-
-    try:
-        patterns = [*SMALL_FILES, "*.py", "model.safetensors.index.json"]
-        folder = Path(snapshot_download(name, revision=revision, allow_patterns=patterns))
-        patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
-        return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))
-    except OSError as error:
-        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the hub id.") from None
+def _find_converted_commit(config: ModelConfig) -> Path | None:
+    """Returns the bf16 form of a hub model if it exists, also after its original weights were deleted."""
+    location = resolve_model_folder(config.path, config.revision, needs_weights=False)
+    return find_converted_snapshot(Path(fetch_model_files(["config.json"], location, config.revision)))
 
 
 def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.models.export.probe import read_probe
-from raylm.weights.gguf_writer import check_gguf_target, write_gguf
+from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder
 
 _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
@@ -31,7 +31,7 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
     gguf_type: one of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the training's change.
     """
     check_gguf_target(file, "bf16" if gguf_type == "auto" else gguf_type)
-    folder = resolve_dequantized_folder(model)
+    folder = resolve_dequantized_folder(model, check_gguf_architecture)
     if gguf_type == "auto":
         probe = read_probe(folder)
         gguf_type = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))

@@ -20,7 +20,7 @@ from raylm.models.generation_config import list_eos_token_ids
 from raylm.models.gguf_tokenizer import write_gguf_tokenizer
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
-from raylm.models.weight_files import list_weight_files
+from raylm.models.weight_files import list_weight_files, read_headers
 from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 GGUF_TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
 """Data types of matrices, by llama.cpp's names."""
+_OUTPUT_KEY = "lm_head.weight"
 
 
 class Architecture(NamedTuple):
@@ -183,6 +184,11 @@ def _read_end_token_ids(folder: Path) -> list[int]:
     return list_eos_token_ids(read_json(folder / "generation_config.json").get("eos_token_id"))
 
 
+def check_gguf_architecture(config: ModelConfig) -> None:
+    """Raises ModelError if llama.cpp has no architecture that computes the same as a model. Reads no weights."""
+    _find_architecture(load_model_config(config), config.path)
+
+
 def check_gguf_target(file: Path, gguf_type: str) -> None:
     """Raises ModelError if the file exists, or its folder or the type does not."""
     if gguf_type not in GGUF_TYPES:
@@ -264,7 +270,10 @@ def _list_tensors(
     names = _get_tensor_name_map(config, architecture)
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(config)
-    used_names = {names.get_name(key, try_suffixes=(".weight", ".bias")) for key in model.state_dict()}
+    expected = [key for key, _ in model.named_parameters()]  # without a tied output layer
+    if _has_own_output_layer(folder):
+        expected.append(_OUTPUT_KEY)
+    used_names = {names.get_name(key, try_suffixes=(".weight", ".bias")) for key in expected}
     tensors: dict[str, GgufTensor] = {}
     for path in list_weight_files(folder):
         weights = files.enter_context(safe_open(path, framework="pt"))
@@ -277,11 +286,19 @@ def _list_tensors(
             shape = tuple(weights.get_slice(key).get_shape())
             read = partial(_read_tensor, weights, key, config, architecture)
             tensors[name] = GgufTensor(shape, _choose_storage(name, shape, gguf_type), read)
-    expected = [key for key, _ in model.named_parameters()]
     missing = [key for key in expected if names.get_name(key, try_suffixes=(".weight", ".bias")) not in tensors]
     if missing:
         raise ModelError(str(folder), f"has no weights for {missing[0]}.", "Copy the complete model folder.")
     return tensors
+
+
+def _has_own_output_layer(folder: Path) -> bool:
+    """Returns whether the files have an output layer that is no copy of the embedding. transformers then uses it, even
+    if the configuration ties them."""
+    stored = read_headers(list_weight_files(folder))
+    output = stored.get(_OUTPUT_KEY)
+    embedding = stored.get("model.embed_tokens.weight")
+    return output is not None and not (embedding and output.read().equal(embedding.read()))
 
 
 def _get_tensor_name_map(config: "PreTrainedConfig", architecture: Architecture) -> "TensorNameMap":

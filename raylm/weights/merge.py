@@ -49,7 +49,7 @@ class MergeResult:
 def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
     """Merges an adapter and writes the model, with the tokenizer of the adapter if it has one.
 
-    base: the base model. Default: the model that the adapter names.
+    base: the base model. Default: the model that the adapter names. That model is loaded in the adapter's `revision`.
     dtype: as `export.dtype`.
 
     Raises RaylmError, also if the logits of the merged model differ from those of base model and adapter.
@@ -58,16 +58,18 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     output = output.expanduser()
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
-    base = base or read_peft_config(adapter).base_model_name_or_path
+    peft_config = read_peft_config(adapter)
+    base = base or peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
-    base_config = ModelConfig(path=base, attention="eager")  # the prompts of the probe are padded
+    revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
+    base_config = ModelConfig(path=base, revision=revision, attention="eager")  # the prompts of the probe are padded
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
             base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
         )
     has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
-    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base))
+    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base), revision=revision)
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
     peft_model = load_base_with_adapter(base_config, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)

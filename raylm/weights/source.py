@@ -1,22 +1,31 @@
 """Finds the model folder that `raylm export` converts or uploads: of a run, a sweep, a local model or a hub model."""
 
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError, first_line
-from raylm.models.folder import find_exported_model, is_adapter, locate_model
+from raylm.errors import ModelError
+from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, locate_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
 
 
-def resolve_dequantized_folder(model: str) -> Path:
-    """Returns the result of `resolve_source_folder`, or its bf16 form if it has FP8 or MXFP4 weights."""
-    from raylm.models.weight_files import resolve_weights_folder
+def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None]) -> Path:
+    """Returns the result of `resolve_source_folder`, or its bf16 form if it has FP8 or MXFP4 weights.
 
-    return Path(resolve_weights_folder(ModelConfig(path=str(resolve_source_folder(model)))))
+    check: raises ModelError if the caller cannot use such a model. It is called before the download and the conversion.
+    """
+    from raylm.models.weight_files import is_converted, resolve_weights_folder
+
+    location = _locate_source(model)
+    config = ModelConfig(path=location.path)
+    if not is_converted(config):
+        return _fetch_folder(location)
+    check(config)
+    return Path(resolve_weights_folder(config))
 
 
 def resolve_source_folder(model: str) -> Path:
@@ -24,6 +33,18 @@ def resolve_source_folder(model: str) -> Path:
 
     If the run has a newer checkpoint than its exported model, that is exported first.
     """
+    return _fetch_folder(_locate_source(model))
+
+
+def _fetch_folder(location: ModelLocation) -> Path:
+    if location.kind != "hub":
+        return Path(location.path)
+    from raylm.models.weight_files import download_model
+
+    return download_model(location.path)
+
+
+def _locate_source(model: str) -> ModelLocation:
     run = RunDir(Path(model).expanduser().resolve())
     exported = run.export / "config.json"
     newest = find_newest_checkpoint(run.checkpoints)
@@ -35,14 +56,6 @@ def resolve_source_folder(model: str) -> Path:
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
         raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")
-    if location.kind == "hub":
-        from huggingface_hub import snapshot_download
-
-        patterns = ["*.json", "*.safetensors", "*.jinja", "*.py", "*.model", "*.txt", "*.tiktoken"]
-        try:
-            return Path(snapshot_download(location.path, allow_patterns=patterns))
-        except OSError as error:
-            raise ModelError(model, f"cannot be downloaded: {first_line(error)}", "Check the path or hub id.") from None
     if is_adapter(location.path):
         raise ModelError(model, "is an adapter.", "Merge it first: raylm adapter merge ADAPTER --output FOLDER")
-    return Path(location.path)
+    return location

@@ -22,6 +22,7 @@ from raylm.models.folder import read_json
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
 from raylm.models.weight_files import check_conversion, find_weight_files, resolve_weights_folder
 from raylm.utils.locks import lock_file
+from raylm.weights.source import resolve_source_folder
 from tests.published import FP8_BLOCK, read_tensors
 
 Published = Callable[[str], Path]
@@ -224,6 +225,34 @@ def test_each_commit_of_a_hub_model_has_its_folder_and_checks_need_no_weights(
     assert {file.parent for file in find_weight_files(config, download=False)} == {convert(snapshots / ("a" * 40))}
     with pytest.raises(ModelError, match="has no complete weights"):
         convert("team/oss", "b" * 40)
+    for file in (snapshots / ("a" * 40)).glob("*.safetensors"):
+        file.unlink()
+    assert load_as_stored(config).dtype == torch.bfloat16, "the originals are not needed again"
+    assert find_weight_files(config, download=False)
+
+
+@pytest.mark.parametrize("missing", ["original/config.json", "tokenizer_config.json", "a.scale.safetensors"])
+def test_offline_a_snapshot_needs_only_the_files_that_are_read(
+    missing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cache has the list of all files of the commit."""
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    repository = tmp_path / "models--team--fp8"
+    for name in ("snapshots", "refs", "trees"):
+        (repository / name).mkdir(parents=True)
+    snapshot = write_files(repository / "snapshots" / ("a" * 40), {"a.weight": CODES, "a.scale": SCALES})
+    (snapshot / "tokenizer_config.json").write_text("{}")
+    (repository / "refs/main").write_text(snapshot.name)
+    files = {name: {"size": 1, "blob_id": "0"} for name in (missing, *(file.name for file in snapshot.iterdir()))}
+    (repository / f"trees/{snapshot.name}.json").write_text(json.dumps({"format_version": 1, "files": files}))
+    (snapshot / missing).unlink(missing_ok=True)
+    if missing.startswith("original/"):
+        assert resolve_source_folder("team/fp8") == snapshot
+        assert read_tensors(convert("team/fp8"))["a.weight"].tolist() == SCALED
+    else:
+        with pytest.raises(ModelError, match="cannot be downloaded"):
+            convert("team/fp8")
 
 
 _PAUSED = """

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 import torch
 
+import raylm
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.folder import resolve_model_folder
 from raylm.weights.gguf_writer import write_gguf
+from tests.published import Published
 from tests.tiny import build_tokenizer, smollm2_gguf
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
@@ -215,6 +217,42 @@ def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> N
     with pytest.raises(ModelError, match="cannot be written"):
         write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
     assert [path.name for path in tmp_path.iterdir()] == ["model"]
+
+
+@pytest.mark.parametrize("family", ["gemma2", "llama"])
+def test_a_tied_output_layer_in_the_files_is_written_only_if_it_differs(family: str, tmp_path: Path) -> None:
+    """llama.cpp's Gemma 2 has no output layer."""
+    import gguf
+    from safetensors.torch import load_file, save_file
+
+    _save_model(tmp_path / "model", family, build_tokenizer())
+    weights = tmp_path / "model" / "model.safetensors"
+    tensors = {key: tensor.clone() for key, tensor in load_file(weights).items()}
+    tensors["lm_head.weight"] = tensors["model.embed_tokens.weight"].clone()
+    save_file({**tensors, "model.rotary_emb.inv_freq": torch.ones(2)}, weights, {"format": "pt"})
+
+    def write_names(file: Path) -> set[str]:
+        write_gguf(tmp_path / "model", file, "f32")
+        return {tensor.name for tensor in gguf.GGUFReader(file).tensors}
+
+    assert "output.weight" not in write_names(tmp_path / "tied.gguf")
+    tensors["lm_head.weight"][-1, -1] += 1
+    save_file(tensors, weights, {"format": "pt"})
+    if family == "llama":
+        assert "output.weight" in write_names(tmp_path / "untied.gguf")
+    else:
+        with pytest.raises(ModelError, match=r"lm_head\.weight.*is not part of"):
+            write_names(tmp_path / "untied.gguf")
+
+
+def test_an_architecture_is_refused_before_its_conversion(
+    published: Published, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    with pytest.raises(ModelError, match="is a GptOssForCausalLM") as raised:
+        raylm.export_gguf(published("gpt_oss"), tmp_path / "a.gguf")
+    assert raised.value.where == str(published("gpt_oss"))
+    assert not list(tmp_path.rglob("*.safetensors"))
 
 
 def test_other_models_and_existing_files_are_refused(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Merging an adapter into its base, with and without the embeddings of new tokens."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import get_new_token_ids
+from tests.published import Published
 from tests.tiny import build_tiny_model, build_tokenizer
 
 TOKENS = ["<|act|>", "<|obs|>", "<|end|>"]
@@ -221,3 +223,26 @@ def test_a_merge_that_changes_the_logits_is_refused(tmp_path: Path, tiny_model_d
     with pytest.raises(ModelError, match="logits differ from the adapter model's"):
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.integration
+def test_a_hub_model_is_merged_in_the_commit_of_its_training(
+    published: Published, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`main` has moved since, to a commit with other files."""
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    repository = tmp_path / "models--team--vision"
+    trained = shutil.copytree(published("gemma4_e"), repository / "snapshots" / ("a" * 40))
+    newer = repository / "snapshots" / ("b" * 40)
+    newer.mkdir()
+    (newer / "config.json").write_text("not to be read")
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(trained.name)
+    adapted = add_lora(load_model(ModelConfig(path="team/vision"), torch.device("cpu")), LoraConfig(rank=4), seed=0)
+    (repository / "refs/main").write_text(newer.name)
+    export_adapter(adapted, load_tokenizer(str(trained)), tmp_path / "adapter")
+    assert json.loads((tmp_path / "adapter/adapter_config.json").read_text())["revision"] == trained.name
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    assert (tmp_path / "out/preprocessor_config.json").is_file()
+    assert trained.name not in (tmp_path / "out/config.json").read_text()

@@ -14,7 +14,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.export.shards import iterate_unique_tensors, write_model
-from raylm.models.folder import write_model_folder
+from raylm.models.folder import get_loaded_commit, write_model_folder
 from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.load import read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
@@ -65,7 +65,8 @@ def _set_for_inference(
 
 
 def export_adapter(peft_model: "PeftModel", tokenizer: "PreTrainedTokenizerBase", target: Path) -> None:
-    """Writes a PEFT adapter with the tokenizer of its training."""
+    """Writes a PEFT adapter with the tokenizer of its training. It names the commit of a hub model as its base."""
+    peft_model.active_peft_config.revision = get_loaded_commit(peft_model.get_base_model().config)
     with write_model_folder(target) as scratch:
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
@@ -77,7 +78,7 @@ def save_tokenizer(tokenizer: "PreTrainedTokenizerBase", model: "PreTrainedModel
     """Writes a tokenizer, and the processor of a vision-language model, from where `model` was loaded."""
     tokenizer.save_pretrained(folder)
     if accepts_images(model.config):
-        copy_processor(model.name_or_path, getattr(model.config, "_commit_hash", None), folder)
+        copy_processor(model.name_or_path, get_loaded_commit(model.config), folder)
 
 
 def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None]) -> None:

@@ -85,7 +85,7 @@ def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> Quantizati
 
     Raises ModelError if the model has layers that are not supported, or if a weight is not one tensor of the files.
     """
-    layers = _find_linear_layers(model)
+    layers = find_linear_layers(model)
     shapes = {key: tensor.shape for key, tensor in read_headers(list_weight_files(folder)).items()}
     keys = map_weights_to_keys(model, shapes)
     head = get_untied_embeddings(model)[1]  # the files of an embedding model have none
@@ -161,8 +161,9 @@ def unpack_int4(packed: Tensor) -> Tensor:
     return (((packed.long()[..., None] >> torch.arange(0, 32, 4)) & 15) - 8).flatten(1).to(torch.int8)
 
 
-def _find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
-    """Returns the linear layers of the blocks of the text decoder that are quantized, by name."""
+def find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
+    """Returns the linear layers of the blocks of the text decoder that are quantized, by name. Raises ModelError if
+    the blocks have layers that are not supported."""
     problem = "has convolutions or other layers that cannot be quantized yet."
     try:
         blocks = get_decoder_blocks(model.get_decoder() if get_vision_modules(model) else model)

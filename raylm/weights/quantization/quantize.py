@@ -39,7 +39,7 @@ from raylm.models.folder import (
     write_model_folder,
 )
 from raylm.models.layerwise import run_in_fp32
-from raylm.models.load import check_not_quantized, load_for_sharding
+from raylm.models.load import build_meta_model, check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
@@ -58,6 +58,7 @@ from raylm.weights.quantization.int4_int8_fp8 import (
     QuantizationLayout,
     QuantizedWeight,
     build_quantization_config,
+    find_linear_layers,
     plan_layout,
     round_to_nearest,
 )
@@ -119,7 +120,7 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     check_output_folder(target)
     if data:
         list_files([SourceConfig(path=data)], "data=")
-    source = resolve_dequantized_folder(model)
+    source = resolve_dequantized_folder(model, _check_architecture)
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
@@ -186,6 +187,11 @@ def calibrate(
         model.base_model(input_ids=ids, use_cache=False)
         for hook in hooks:
             hook.remove()
+
+
+def _check_architecture(config: ModelConfig) -> None:
+    hf_config = load_model_config(config)
+    find_linear_layers(build_meta_model(config, hf_config, scores=has_score_head(hf_config.architectures)))
 
 
 def _check_source(folder: Path) -> None:

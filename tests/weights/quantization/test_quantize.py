@@ -158,12 +158,14 @@ def test_qwen_3_5_keeps_its_gates_its_fp32_tensors_its_tower_and_mtp(
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["qwen3_5_moe", "gpt_oss"])
-def test_published_experts_are_refused(
+def test_published_experts_are_refused_before_a_conversion(
     name: str, published: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    with pytest.raises(ModelError, match="has experts, which cannot be quantized"):
+    with pytest.raises(ModelError, match="has experts, which cannot be quantized") as raised:
         raylm.quantize(published(name), tmp_path / "int8", "int8")
+    assert raised.value.where == str(published(name))
+    assert not list(tmp_path.rglob("*.safetensors"))
 
 
 def _quantized(folder: Path) -> Path:
