@@ -39,7 +39,7 @@ def use_grouped_products(model: nn.Module) -> None:
         return  # the experts of quantized files have their own kernels
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
-    ALL_EXPERTS_FUNCTIONS.register(_IMPLEMENTATION, _compute_experts)
+    ALL_EXPERTS_FUNCTIONS.register(_IMPLEMENTATION, _run_experts)
     for experts in layers:
         experts.config._experts_implementation = _IMPLEMENTATION
 
@@ -63,6 +63,16 @@ def multiply_grouped(rows: Tensor, matrices: Tensor, ends: Tensor) -> Tensor:
     rows = nn.functional.pad(rows, (0, in_padding))
     matrices = nn.functional.pad(matrices, (0, out_padding, 0, in_padding))
     return cast(Tensor, _grouped_mm(rows, matrices, ends))[:, :out_features]
+
+
+def _run_experts(
+    experts: nn.Module, hidden_states: Tensor, *args: Tensor, **kwargs: Tensor | Mapping[str, Update] | None
+) -> Tensor:
+    """torch.compile supports grouped products only in bf16. In other types, it would fail at each of them in turn."""
+    compute: Callable[..., Tensor] = _compute_experts
+    if get_product_dtype(hidden_states) != torch.bfloat16:
+        compute = _compute_experts_uncompiled
+    return compute(experts, hidden_states, *args, **kwargs)
 
 
 def _compute_experts(
@@ -98,6 +108,9 @@ def _compute_experts(
     rows = project(down_name, rows.to(dtype))
     by_token = rows[order.argsort()].unflatten(0, top_k_index.shape)
     return (by_token * top_k_weights[..., None]).sum(1).to(hidden_states.dtype)
+
+
+_compute_experts_uncompiled = torch.compiler.disable(_compute_experts)
 
 
 def _multiply_matrices(experts: nn.Module, name: str, rows: Tensor, ends: Tensor) -> Tensor:

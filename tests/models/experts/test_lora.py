@@ -2,6 +2,7 @@
 
 import json
 import warnings
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -227,7 +228,10 @@ def test_an_adapter_on_the_experts_of_llama_4_is_not_continued(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_compiled_blocks_take_the_same_steps(tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("error:Error detected in")
+def test_compiled_blocks_take_the_same_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The backend traces the backward pass too, and needs no C++ compiler."""
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     base = build_published(
         "glm4_moe", tmp_path / "base", n_routed_experts=8, num_experts_per_tok=2, num_hidden_layers=2
     )
