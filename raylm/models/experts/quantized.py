@@ -11,10 +11,10 @@ magnitude, which is exact in the data type of the files. So scales are not quant
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import FunctionCtx
 
 from raylm.models.experts.products import (
     find_experts,
@@ -120,13 +120,13 @@ class _Nf4Product(torch.autograd.Function):
     """Dequantizes again in the backward pass. Autograd would keep the dequantized experts of all layers."""
 
     @staticmethod
-    def forward(ctx: Any, rows: Tensor, ends: Tensor, matrices: Nf4Matrices) -> Tensor:
+    def forward(ctx: FunctionCtx, rows: Tensor, ends: Tensor, matrices: Nf4Matrices) -> Tensor:
         ctx.save_for_backward(ends)
         ctx.matrices = matrices
         return _multiply_in_parts(rows, ends, matrices, transposes=True)
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+    def backward(ctx: FunctionCtx, gradient: Tensor) -> tuple[Tensor, None, None]:
         (ends,) = ctx.saved_tensors
         return _multiply_in_parts(gradient.contiguous(), ends, ctx.matrices, transposes=False), None, None
 
