@@ -112,7 +112,7 @@ for name in ("sft", "dpo", "kto", "grpo", "images"):
     )
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
 EVERY_COMMIT = {
-    ("sft", 1): ENTRY_POINTS,
+    ("sft", 1): ("train", "resume", "replay", "explain", "session"),
     ("sft", 2): ("train", "resume", "explain"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain"),

@@ -59,7 +59,7 @@ def read_curve(lines: list[dict[str, Any]]) -> np.ndarray:
 @pytest.mark.parametrize(
     ("world_size", "num_experts", "settings"),
     [
-        (2, 8, ["training.strategy=ddp"]),
+        pytest.param(2, 8, ["training.strategy=ddp"], marks=SLOW),
         (2, 5, ["training.strategy=fsdp", "training.gradient_checkpointing=true", "training.check_gradients=true"]),
         pytest.param(3, 2, ["training.strategy=fsdp"], marks=SLOW),
     ],

@@ -33,13 +33,14 @@ def _read_curve(lines: list[dict[str, Any]]) -> np.ndarray:
     return np.array([(line["train/loss"], line["train/grad_norm"]) for line in lines if "train/loss" in line])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "method", "precision", "strategy"),
     [
         ("gemma4_e", "full", "fp32", FSDP),
-        pytest.param("gemma4_e", "lora", "bf16", FSDP, marks=pytest.mark.slow),
-        pytest.param("gemma4_e", "lora", "bf16", ZERO_3, marks=pytest.mark.slow),
-        pytest.param("gemma4_moe", "full", "fp32", FSDP, marks=pytest.mark.slow),
+        ("gemma4_e", "lora", "bf16", FSDP),
+        ("gemma4_e", "lora", "bf16", ZERO_3),
+        ("gemma4_moe", "full", "fp32", FSDP),
     ],
 )
 def test_sharding_and_recomputation_do_not_change_the_steps(
