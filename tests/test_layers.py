@@ -22,6 +22,7 @@ LAYERS = [
     ("evaluation",),
     ("training",),
     ("tuning", "weights"),
+    ("sdk",),
     ("__init__",),
     ("cli",),
 ]
