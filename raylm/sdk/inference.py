@@ -1,5 +1,7 @@
 """Generates, scores and evaluates."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,9 +17,7 @@ if TYPE_CHECKING:
     from raylm.inference.score import ScoreResult
 
 
-def generate(
-    config: "str | Path | Mapping[str, Any] | GenerateConfig", overrides: "Overrides" = ()
-) -> "GenerateResult":
+def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides: Overrides = ()) -> GenerateResult:
     """Batch inference: generates completions for prompts or a dataset with vLLM, and writes them to files
     (docs/generate.md).
 
@@ -38,7 +38,7 @@ def generate(
         return run_generation(copied)
 
 
-def score(config: "str | Path | Mapping[str, Any] | ScoreConfig", overrides: "Overrides" = ()) -> "ScoreResult":
+def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overrides = ()) -> ScoreResult:
     """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
     config: a YAML file, a mapping or a ScoreConfig. `data` accepts objects, as in `train`. The same call resumes a
@@ -57,9 +57,7 @@ def score(config: "str | Path | Mapping[str, Any] | ScoreConfig", overrides: "Ov
         return run_scoring(copied)
 
 
-def evaluate(
-    config: "str | Path | Mapping[str, Any] | EvaluateConfig", overrides: "Overrides" = ()
-) -> "EvaluationResult":
+def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides: Overrides = ()) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
     config: a YAML file, a mapping or an EvaluateConfig. `data` accepts objects, as in `train`. The same call resumes a
@@ -78,7 +76,7 @@ def evaluate(
         return run_evaluation(copied)
 
 
-def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> "EvaluationResult":
+def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> EvaluationResult:
     """Compares the results of two models, without loading them. old, new: folders that `evaluate` has written.
 
     Raises RaylmError.
@@ -96,7 +94,7 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> "E
     return compare_folders({names[0]: Path(old), names[1]: Path(new)}, metrics)
 
 
-def judge(config: "str | Path | Mapping[str, Any] | JudgeConfig", overrides: "Overrides" = ()) -> "JudgeResult":
+def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overrides = ()) -> JudgeResult:
     """Lets a language model judge which of two models gives better completions (docs/evaluation.md).
 
     config: a YAML file, a mapping or a JudgeConfig. The same call resumes a killed one. Raises RaylmError.

@@ -1,5 +1,7 @@
 """Serves models."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -15,8 +17,8 @@ if TYPE_CHECKING:
 
 
 def serve(
-    model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: "Overrides" = ()
-) -> "AbstractContextManager[Endpoint]":
+    model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()
+) -> AbstractContextManager[Endpoint]:
     """Serves a model with an OpenAI-compatible API: `with raylm.serve(model) as endpoint:`. `endpoint.url` is its URL.
 
     model: a model folder or hub id, a YAML file with a ServeConfig, a mapping or a ServeConfig. The server stops at the
@@ -30,7 +32,7 @@ def serve(
     return run_server(resolved)
 
 
-def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: "Overrides" = ()) -> "Deployment":
+def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> Deployment:
     """Deploys a model on a running cluster, where it stays. Replaces a deployed version without losing requests.
 
     model: see `serve`. Returns when the new version responds. Raises RaylmError; the previous version then keeps
@@ -44,7 +46,7 @@ def deploy(model: "str | Path | Mapping[str, Any] | ServeConfig", overrides: "Ov
     return deploy_app(resolved)
 
 
-def verify(url: str, model: str | Path, api_key: str | None = None) -> "Verification":
+def verify(url: str, model: str | Path, api_key: str | None = None) -> Verification:
     """Says whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
 
     url: URL of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
@@ -56,7 +58,7 @@ def verify(url: str, model: str | Path, api_key: str | None = None) -> "Verifica
     return verify_server(url, Path(model).expanduser(), api_key)
 
 
-def delete_records(folder: str | Path, key: str) -> "DeletedRecords":
+def delete_records(folder: str | Path, key: str) -> DeletedRecords:
     """Deletes the recorded chats and feedback of one API key, as `raylm data delete` does (docs/feedback.md).
 
     folder: `record` of a server, which can keep running. key: name of the key. Raises DataError if the folder has no

@@ -1,5 +1,7 @@
 """Trains and sweeps, and inspects runs."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -21,11 +23,11 @@ if TYPE_CHECKING:
 
 
 def train(
-    config: "str | Path | Mapping[str, Any] | TrainConfig",
-    overrides: "Overrides" = (),
+    config: str | Path | Mapping[str, Any] | TrainConfig,
+    overrides: Overrides = (),
     *,
-    callbacks: "Sequence[Callback]" = (),
-) -> "TrainResult":
+    callbacks: Sequence[Callback] = (),
+) -> TrainResult:
     """Fine-tunes a model: SFT, preference optimization, RLHF or distillation, as `objective.name` selects.
 
     config: a YAML file, a mapping or a TrainConfig. overrides: settings by dotted key, such as
@@ -46,13 +48,13 @@ def train(
 
 
 def plan(
-    config: "str | Path | Mapping[str, Any] | TrainConfig",
-    overrides: "Overrides" = (),
+    config: str | Path | Mapping[str, Any] | TrainConfig,
+    overrides: Overrides = (),
     *,
     tokens_per_second: float | None = None,
     utilization: float = 0.4,
     memory_gib: float | None = None,
-) -> "Plan":
+) -> Plan:
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
 
     Makes the same checks as `train`, and accepts the same objects. The run directory may already have results.
@@ -82,12 +84,12 @@ def plan(
 
 
 def sweep(
-    config: "str | Path | Mapping[str, Any] | SweepConfig | None" = None,
-    overrides: "Overrides" = (),
+    config: str | Path | Mapping[str, Any] | SweepConfig | None = None,
+    overrides: Overrides = (),
     *,
     resume: str | Path | None = None,
     retry_failed: bool = False,
-) -> "SweepResult":
+) -> SweepResult:
     """Searches for the best hyperparameters with Ray Tune: trains a model for each trial and keeps the best one.
 
     config: a YAML file, a mapping or a SweepConfig. resume: folder of a sweep to continue, instead of a configuration;
@@ -116,7 +118,7 @@ def sweep(
         return run_sweep(copied, source)
 
 
-def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> "ExportResult":
+def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> ExportResult:
     """Exports the model of a checkpoint. It replaces the model that the run has exported before.
 
     step: a number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run. dtype:
@@ -136,7 +138,7 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
 
 def explain(
     run_dir: str | Path, *, step: int | None = None, row: str | None = None, count: int = 10
-) -> "list[ExplainedRow]":
+) -> list[ExplainedRow]:
     """Returns the rows that a run has trained on in a step, the steps in which it has trained a row, or, without both,
     the rows that have raised its loss most (docs/troubleshooting.md).
 
@@ -147,7 +149,7 @@ def explain(
     return explain_run(Path(run_dir).expanduser(), step=step, row=row, count=count)
 
 
-def replay(run_dir: str | Path, step: int, overrides: "Overrides" = ()) -> "Replay":
+def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
     """Repeats a step of a run from the nearest checkpoint before it, and compares it with the metrics of the run.
 
     overrides: settings to change, such as `cluster.num_workers=1`. Writes nothing into the run directory. Raises
@@ -158,7 +160,7 @@ def replay(run_dir: str | Path, step: int, overrides: "Overrides" = ()) -> "Repl
     return replay_step(Path(run_dir).expanduser(), step, overrides)
 
 
-def connect(address: str | None = None, num_cpus: int | None = None) -> "AbstractContextManager[ModuleType]":
+def connect(address: str | None = None, num_cpus: int | None = None) -> AbstractContextManager[ModuleType]:
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 
     Connects to `address`, RAY_ADDRESS or the cluster of this job, else starts a local Ray. num_cpus: logical CPUs of a

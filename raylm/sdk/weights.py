@@ -1,5 +1,7 @@
 """Makes new model files from existing ones."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 
 def merge_adapter(
     adapter: str | Path, output: str | Path, *, base: str | None = None, dtype: str = "auto"
-) -> "MergeResult":
+) -> MergeResult:
     """Merges an adapter into its base model and writes the result to a folder.
 
     base: the base model. Default: the model that the adapter names. If the adapter was trained with new tokens that the
@@ -28,7 +30,7 @@ def merge_adapter(
     return run_merge(Path(adapter), Path(output), base, dtype)
 
 
-def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> "QuantizeResult":
+def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/serving.md).
 
     model: run directory, folder or hub id. type: fp8, int8 or int4. data: dataset for the calibration of int4. Default:
@@ -40,7 +42,7 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     return run_quantization(str(model), Path(output).expanduser().resolve(), type, data)
 
 
-def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> "GgufResult":
+def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> GgufResult:
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
 
     model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0; auto is bf16, or the type of an export
@@ -64,8 +66,8 @@ def push_to_hub(model: str | Path, repository: str) -> str:
 
 
 def extend_vocabulary(
-    config: "str | Path | Mapping[str, Any] | VocabularyConfig", overrides: "Overrides" = ()
-) -> "VocabularyResult":
+    config: str | Path | Mapping[str, Any] | VocabularyConfig, overrides: Overrides = ()
+) -> VocabularyResult:
     """Adds tokens to a tokenizer and to its model, and writes both to a folder. Learns tokens from a corpus if asked
     to.
 
@@ -84,8 +86,8 @@ def extend_vocabulary(
 
 
 def distill_draft(
-    config: "str | Path | Mapping[str, Any] | DistillDraftConfig", overrides: "Overrides" = ()
-) -> "DistillResult":
+    config: str | Path | Mapping[str, Any] | DistillDraftConfig, overrides: Overrides = ()
+) -> DistillResult:
     """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
 
     config: a YAML file, a mapping or a DistillDraftConfig. `data` accepts objects, as in `train`. Raises RaylmError.
