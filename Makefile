@@ -1,5 +1,8 @@
-# Needs CPython 3.11, make and g++. Works with and without a GPU.
-PYTHON ?= python3.11
+# Needs Linux on x86-64, CPython 3.11 to 3.13, make and g++. Works with and without a GPU. See docs/installation.md.
+# PYTHON is the first one that starts and can create an environment: pyenv has commands for versions that are not active.
+IS_SUPPORTED := import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))
+PYTHON ?= $(shell for python in python3.11 python3.12 python3.13 python3; do \
+	$$python -c '$(IS_SUPPORTED)' >/dev/null 2>&1 && echo $$python && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 DEVICE := $(if $(shell command -v nvidia-smi),gpu,cpu)
@@ -7,79 +10,104 @@ LOCK := requirements/$(DEVICE).lock
 DOWNLOAD := $(if $(filter gpu,$(DEVICE)),4.5,1.4) GB
 UV := uv==0.13.9
 STAMP := $(VENV)/.ready
+DEV_STAMP := $(VENV)/.ready-dev
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
+PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-deps
+# Installs the packages of a file. uv needs seconds. --no-config disables the overrides in pyproject.toml, which would
+# replace versions of the file. uv does not read pip's configuration, so if it fails, pip installs them in minutes.
+install_file = $(BIN)/uv pip install --no-config --compile-bytecode --python $(BIN)/python --no-deps -r $(1) || \
+	$(PIP_INSTALL) -r $(1)
 # Tests start Python hundreds of times, and each start would compile raylm again if it could not write bytecode.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup quickstart test test-integration test-slow test-gpu lint bench bench-gpu lock clean
+.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu lint bench bench-gpu lock clean
 
 setup: $(STAMP)
 
-# The CPU build of PyTorch is installed separately, because only it needs the extra index. uv installs the other packages
-# in seconds, without the overrides in pyproject.toml, which would replace versions of the lock file. It does not read
-# pip's configuration, so if it fails, pip installs them in minutes. DeepSpeed is last, because its source package needs
-# PyTorch for the installation. Nothing is compiled, so it need not look for nvcc.
+setup-dev: $(DEV_STAMP)
+
+# The CPU build of PyTorch is installed separately, because only it needs the extra index. DeepSpeed is last, so that its
+# setup.py sees PyTorch. Nothing is compiled, so it need not look for nvcc.
 $(STAMP): $(LOCK) pyproject.toml
+	@[ "$$(uname -sm)" = "Linux x86_64" ] || { echo "The lock files are for Linux on x86-64, but this machine is" \
+		"$$(uname -sm). See docs/installation.md."; exit 1; }
+	@[ -x $(BIN)/pip ] || [ -n "$(PYTHON)" ] || { echo "Found no CPython 3.11 to 3.13 with the module venv." \
+		"Install one, or give its path: make setup PYTHON=/path/to/python3.11"; exit 1; }
 	@if [ $(DEVICE) = gpu ]; then \
 		driver=$$(nvidia-smi --query-gpu=driver_version --format=csv,noheader | head -n 1); \
 		[ "$${driver%%.*}" -ge 580 ] || { echo "CUDA 13 needs an NVIDIA driver from version 580 on. This machine has" \
 			"$$driver. Update it, or install the packages for CPUs: make setup DEVICE=cpu"; exit 1; }; fi
 	@echo "Installing PyTorch (step 1 of 3). All steps together download about $(DOWNLOAD)."
-	@$(PYTHON) -m venv $(VENV)
+	@[ -x $(BIN)/pip ] || $(PYTHON) -m venv $(VENV)
 	@for torch in $$(grep '^torch==.*+cpu' $(LOCK)); do \
 		$(BIN)/pip install --disable-pip-version-check --no-deps --retries 1 \
 			--extra-index-url $(TORCH_INDEX) "$$torch"; done
 	@echo "Installing Ray, vLLM and all other packages (step 2 of 3)"
-	@$(BIN)/pip install --quiet --disable-pip-version-check $(UV)
+	@$(PIP_INSTALL) $(UV)
 	@grep -v '^deepspeed==' $(LOCK) > $(VENV)/wheels.txt
-	@$(BIN)/uv pip install --no-config --compile-bytecode --python $(BIN)/python --no-deps -r $(VENV)/wheels.txt || \
-		$(BIN)/pip install --quiet --disable-pip-version-check --no-deps -r $(VENV)/wheels.txt
+	@$(call install_file,$(VENV)/wheels.txt)
 	@echo "Installing DeepSpeed and raylm (step 3 of 3)"
-	@DS_IGNORE_CUDA_DETECTION=1 $(BIN)/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation \
-		"$$(grep '^deepspeed==' $(LOCK))"
-	@$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --editable .
+	@DS_IGNORE_CUDA_DETECTION=1 $(PIP_INSTALL) --no-build-isolation "$$(grep '^deepspeed==' $(LOCK))"
+	@$(PIP_INSTALL) --editable .
 	@touch $(STAMP)
 	@echo "raylm is installed. To use its commands in this shell: source $(VENV)/bin/activate"
+
+$(DEV_STAMP): $(STAMP) requirements/dev.lock
+	@echo "Installing the tools for development"
+	@$(call install_file,requirements/dev.lock)
+	@touch $(DEV_STAMP)
+
+flash-attn: setup
+	@! grep -q '^torch==.*+cpu' $(LOCK) || { echo "flash-attn needs an NVIDIA GPU, but this installation is for CPUs."; exit 1; }
+	$(BIN)/pip install --disable-pip-version-check --no-deps --no-build-isolation \
+		$(shell grep -o 'flash-attn==[^"]*' pyproject.toml)
 
 quickstart: setup
 	@$(BIN)/python examples/quickstart.py
 
-test: setup
+test: setup-dev
 	$(PYTEST) --suite fast $(PARALLEL) $(ARGS)
 
-test-integration: setup
+test-integration: setup-dev
 	$(PYTEST) --suite integration $(PARALLEL) $(ARGS)
 
 # `make test-slow ARGS=--resume` continues with the tests that have not passed.
-test-slow: setup
+test-slow: setup-dev
 	$(PYTEST) --suite slow $(PARALLEL) --record=.pytest_cache/slow-passed.txt $(ARGS)
 
-test-gpu: setup
+test-gpu: setup-dev
 	$(PYTEST) --suite gpu tests/gpu $(ARGS)
 
-lint: setup
+lint: setup-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/python -m tests.import_cycles
 	$(BIN)/mypy
 
-bench: setup
+bench: setup-dev
 	$(BIN)/python benchmarks/measure.py $(ARGS)
 
-bench-gpu: setup
+bench-gpu: setup-dev
 	$(BIN)/python benchmarks/gpu/targets.py $(ARGS); status=$$?; $(BIN)/python benchmarks/gpu/first.py $(ARGS) && exit $$status
 
-# Updates the lock files from pyproject.toml. Needs uv. UV_FIND_LINKS can name a folder with the CPU build of PyTorch.
-# The second command prefers the versions of the first, and keeps torchvision, which works next to PyTorch for CUDA.
+# Updates the lock files from pyproject.toml, and keeps their versions where possible. Needs uv. Without access to
+# PyTorch's index, UV_FIND_LINKS can name a folder with the CPU build of PyTorch. cpu.lock omits PyTorch's other
+# packages, so that this one file is enough. dev.lock has the packages that development adds, on both devices.
+UV_FIND_LINKS ?= $(TORCH_INDEX)/torch/
+RESOLVED := requirements/resolved.tmp
+COMPILE := env -u UV_FIND_LINKS uv pip compile pyproject.toml --quiet --no-sources --no-header --no-annotate \
+	--python-version 3.11 --python-platform x86_64-manylinux_2_28 --extra harness --extra quantization --extra tracking
+COMPILE_CPU := printf '%s\n' torchaudio torchcodec torchvision | \
+	$(COMPILE) --extra cpu --excludes /dev/stdin --find-links $(UV_FIND_LINKS)
 lock:
-	uv pip compile pyproject.toml --extra cpu --extra dev --python-version 3.11 --no-header --no-annotate \
-		--output-file requirements/cpu.lock
-	grep -v '^torch==' requirements/cpu.lock > requirements/gpu.lock
-	sed -n '/^override-dependencies/,/^]/s/^    "\(.*\)",$$/\1/p' pyproject.toml | grep -v '^torch' | \
-		uv pip compile pyproject.toml --extra gpu --extra dev --python-version 3.11 --no-header --no-annotate \
-		--no-config --override /dev/stdin --no-build-isolation-package deepspeed \
-		--python-platform x86_64-manylinux_2_28 --output-file requirements/gpu.lock
+	cat requirements/cpu.lock requirements/dev.lock > $(RESOLVED)
+	$(COMPILE_CPU) --extra dev --output-file $(RESOLVED)
+	$(COMPILE_CPU) --constraints $(RESOLVED) --output-file requirements/cpu.lock
+	grep -vxFf requirements/cpu.lock $(RESOLVED) > requirements/dev.lock
+	grep -hv '^torch==' requirements/cpu.lock requirements/gpu.lock | awk -F== '!seen[$$1]++' > $(RESOLVED)
+	$(COMPILE) --extra gpu --constraints requirements/dev.lock --output-file $(RESOLVED)
+	mv $(RESOLVED) requirements/gpu.lock
 
 clean:
 	rm -rf $(VENV) runs .pytest_cache .ruff_cache .mypy_cache

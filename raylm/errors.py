@@ -16,6 +16,11 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     return f"Did you mean {matches[0]}?" if matches else f"Choose one of {', '.join(names)}."
 
 
+def suggest_extra(extra: str) -> str:
+    """Returns the advice to install an extra. It names a folder, because raylm is not published on PyPI."""
+    return f"In raylm's source folder, run: pip install -e '.[{extra}]' (see docs/installation.md)."
+
+
 TORCHVISION = "If torchvision is installed, it must fit PyTorch: see docs/vision.md."
 """What to do if transformers cannot import the classes of a model."""
 

@@ -1,4 +1,4 @@
-"""`pip install raylm` and each extra install what raylm/ imports."""
+"""raylm's dependencies and extras install what raylm/ imports."""
 
 import ast
 import os
@@ -42,7 +42,8 @@ def _imported() -> dict[str, Path]:
 
 def test_every_import_is_declared_or_guarded_by_an_error_that_names_its_extra() -> None:
     distributions = packages_distributions()
-    named = set(re.findall(r"raylm\[(\w+)\]", "".join(SOURCES.values())))
+    named = set(re.findall(r'suggest_extra\("([\w-]+)"\)', "".join(SOURCES.values())))
+    assert named <= EXTRAS.keys()
     faults = []
     for package, path in _imported().items():
         names = {canonicalize_name(name) for name in distributions.get(package, [package])}
@@ -52,9 +53,24 @@ def test_every_import_is_declared_or_guarded_by_an_error_that_names_its_extra() 
     assert not faults
 
 
+INSTALL_BY_NAME = re.compile(r"""(pip\s+install|uv\s+add)(\s+(#|-\S+))*\s+['"]?raylm(?![\w/-])""")
+
+
+def test_no_file_says_to_install_raylm_by_name() -> None:
+    """That name on PyPI is not ours."""
+    for separator in (" ", " -U '", "\n# '"):
+        assert INSTALL_BY_NAME.search(f"pip install{separator}raylm[gpu]")
+    assert not INSTALL_BY_NAME.search("pip install raylm-0.2.0-py3-none-any.whl")
+    folders = ("benchmarks", "cluster", "docs", "examples", "jobs", "raylm", "serve", "tests", "tune")
+    paths = [path for folder in folders for path in (ROOT / folder).rglob("*")]
+    paths = [path for path in paths if path.suffix in (".ipynb", ".jinja", ".md", ".py", ".toml", ".yaml")]
+    paths += [ROOT / "README.md", ROOT / "CONTRIBUTING.md"]
+    assert [path for path in paths if INSTALL_BY_NAME.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_without_vllm_the_error_names_the_extras(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "vllm", None)
-    with pytest.raises(ModelError, match=r"vLLM is not installed\. Run: pip install 'raylm\[gpu\]', or 'raylm\[cpu\]'"):
+    with pytest.raises(ModelError, match=r"vLLM is not installed\. .* pip install -e '\.\[gpu\]'.* without a GPU"):
         load_engine("m", dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
 

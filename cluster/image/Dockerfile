@@ -1,6 +1,9 @@
 # One image for all nodes, so that they have equal versions: docker build -f cluster/image/Dockerfile -t raylm .
 # For GPUs, add --build-arg DEVICE=gpu. The packages contain CUDA, and the host provides the driver.
-FROM python:3.11-slim-bookworm
+# With GPUs, --build-arg FLASH_ATTN=true also compiles flash-attn (docs/installation.md).
+ARG FLASH_ATTN=false
+
+FROM python:3.11-slim-bookworm AS flash-attn-false
 ARG DEVICE=cpu
 ENV HOME=/home/raylm PATH=/home/raylm/app/.venv/bin:$PATH PIP_NO_CACHE_DIR=1 UV_NO_CACHE=1
 
@@ -21,4 +24,14 @@ COPY --chown=1000 requirements requirements/
 COPY --chown=1000 raylm/version.py raylm/
 RUN make setup LOCK=requirements/${DEVICE}.lock
 
+# nvcc is mounted only for this step, so the image does not contain it. Without FLASH_ATTN, it is not downloaded.
+FROM nvidia/cuda:13.0.1-devel-ubuntu22.04 AS cuda
+FROM flash-attn-false AS flash-attn-true
+ARG DEVICE=cpu
+ARG MAX_JOBS=4
+RUN --mount=from=cuda,source=/usr/local/cuda-13.0,target=/usr/local/cuda \
+    make flash-attn LOCK=requirements/${DEVICE}.lock
+
+# hadolint ignore=DL3006
+FROM flash-attn-${FLASH_ATTN}
 COPY --chown=1000 . .

@@ -1,5 +1,5 @@
-# QLoRA: like LoRA, with the frozen weights of the decoder blocks in 4 bits (NF4). Needs pip install
-# 'raylm[quantization]'. The run writes an adapter folder and the merged model.
+# QLoRA: like LoRA, with the frozen weights of the decoder blocks in 4 bits (NF4). Needs the extra
+# `quantization`. The run writes an adapter folder and the merged model.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

@@ -1,6 +1,6 @@
 # QLoRA on gpt-oss-20b with one GPU of 24 GB.
 # Memory is planned, not measured: 12.0 GiB for the weights, 15.7 GiB at the peak, without CUDA's own memory.
-# Needs pip install 'raylm[quantization]'. The first run converts the MXFP4 files to bf16, which needs 39 GiB of disk
+# Needs the extra `quantization`. The first run converts the MXFP4 files to bf16, which needs 39 GiB of disk
 # space, and the exported model needs as much again.
 #   raylm train examples/recipes/gpt_oss_20b.yaml data.train=YOUR_FILE
 model:

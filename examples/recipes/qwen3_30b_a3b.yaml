@@ -1,6 +1,6 @@
 # QLoRA on Qwen3-30B-A3B with one GPU of 24 GB.
 # Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at the peak, without CUDA's own memory.
-# Needs pip install 'raylm[quantization]'. The experts are stored in 4 bits, and the adapters train attention.
+# Needs the extra `quantization`. The experts are stored in 4 bits, and the adapters train attention.
 # Loading the experts needs 54 GiB of host memory, or else as much disk space in run.dir. The plan omits this.
 #   raylm train examples/recipes/qwen3_30b_a3b.yaml data.train=YOUR_FILE
 model:

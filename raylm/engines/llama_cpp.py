@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
-from raylm.errors import ModelError
+from raylm.errors import ModelError, suggest_extra
 
 
 def needs_llama_cpp(model: str) -> bool:
@@ -14,7 +14,7 @@ def needs_llama_cpp(model: str) -> bool:
     if not model.endswith(".gguf") or find_spec("vllm"):
         return False
     if find_spec("xllamacpp") is None:
-        raise ModelError(model, "needs llama.cpp or vLLM.", "Run: pip install 'raylm[llamacpp]'")
+        raise ModelError(model, "needs llama.cpp or vLLM.", suggest_extra("llamacpp"))
     return True
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
-from raylm.errors import ConfigError, ModelError, suggest_name
+from raylm.errors import ConfigError, ModelError, suggest_extra, suggest_name
 from raylm.models.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
@@ -96,7 +96,7 @@ def check_vllm(model: str) -> None:
         raise ModelError(
             model,
             "cannot be loaded, because vLLM is not installed.",
-            "Run: pip install 'raylm[gpu]', or 'raylm[cpu]' on a machine without a GPU.",
+            suggest_extra("gpu") + " On a machine without a GPU, run `make setup` there instead.",
         )
 
 

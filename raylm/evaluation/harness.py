@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from raylm.config.evaluation import HARNESS, TaskConfig
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.errors import ConfigError, DataError, first_line, suggest_name
+from raylm.errors import ConfigError, DataError, first_line, suggest_extra, suggest_name
 from raylm.evaluation.tasks import Question, read_questions
 from raylm.utils.formatting import format_count
 
@@ -77,7 +77,7 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
         from lm_eval.tasks import TaskManager
     except ImportError:
         problem = "needs lm-evaluation-harness, which is not installed."
-        raise ConfigError(f"task {name}", problem, "Install it: pip install 'raylm[harness]'.") from None
+        raise ConfigError(f"task {name}", problem, suggest_extra("harness")) from None
     root = Path(lm_eval.tasks.__file__).parent
     likely_folders = list({root / task, root / task.partition("_")[0]})  # reading all folders takes 15 seconds
     for options in ({"include_defaults": False, "include_path": likely_folders}, {}):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from raylm.errors import ModelError
+from raylm.errors import ModelError, suggest_extra
 from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
 from raylm.models.kernels import find_package_problem
 from raylm.models.structure import get_decoder_blocks
@@ -40,11 +40,7 @@ def check_bitsandbytes() -> None:
     """Raises ModelError if bitsandbytes cannot be imported."""
     problem = find_package_problem("bitsandbytes", "bitsandbytes")
     if problem:
-        raise ModelError(
-            "training.method=qlora",
-            f"needs {problem}.",
-            "Install it: pip install 'raylm[quantization]' or pip install 'bitsandbytes>=0.50'.",
-        )
+        raise ModelError("training.method=qlora", f"needs {problem}.", suggest_extra("quantization"))
 
 
 def check_quantizable(model: "PreTrainedModel") -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from raylm.config.trainer import OptimizerConfig
-from raylm.errors import ConfigError, suggest_name
+from raylm.errors import ConfigError, suggest_extra, suggest_name
 from raylm.optim.registry import get_optimizer_spec
 from raylm.optim.step_counts import count_per_parameter
 
@@ -139,4 +139,4 @@ def _import_optimizer_class(name: str) -> Callable[..., "Optimizer"]:
         if (error.name or "").partition(".")[0] != "bitsandbytes":
             raise
         problem = f"{name} needs the package bitsandbytes."
-        raise ConfigError("optimizer.name", problem, "pip install 'raylm[quantization]'.") from None
+        raise ConfigError("optimizer.name", problem, suggest_extra("quantization")) from None

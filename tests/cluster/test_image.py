@@ -1,5 +1,6 @@
-"""The container image, and the lock files that it installs."""
+"""The ways to install raylm: the container image, make with the lock files, and uv."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -9,14 +10,21 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
 DOCKERFILE = (ROOT / "cluster/image/Dockerfile").read_text(encoding="utf-8")
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+PROJECT = PYPROJECT["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+LOCKED_EXTRAS = ("harness", "quantization", "tracking")
+TORCH_PACKAGES = {"torchaudio", "torchcodec", "torchvision"}
+"""Packages that vLLM asks for, and that cpu.lock omits."""
+UV = Path(sys.executable).with_name("uv")
 
 
-def _lock(device: str) -> dict[str, str]:
-    lines = (ROOT / f"requirements/{device}.lock").read_text(encoding="utf-8").splitlines()
+def _lock(name: str) -> dict[str, str]:
+    lines = (ROOT / f"requirements/{name}.lock").read_text(encoding="utf-8").splitlines()
     return dict(line.split("==") for line in lines)
 
 
@@ -24,6 +32,12 @@ def _install_line(device: str) -> str:
     """Returns the command that installs the packages, after the build argument has been inserted."""
     (line,) = re.findall(r"^RUN (make .*)", DOCKERFILE, re.MULTILINE)
     return line.replace("${DEVICE}", device)
+
+
+def _check_versions(versions: dict[str, str], requirements: list[str]) -> None:
+    for requirement in map(Requirement, requirements):
+        if requirement.name not in {"raylm", *TORCH_PACKAGES}:
+            assert versions[canonicalize_name(requirement.name)] in requirement.specifier, requirement
 
 
 @pytest.fixture
@@ -43,13 +57,50 @@ def app(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("device", ["cpu", "gpu"])
 def test_locks_satisfy_the_project_and_contain_no_address(device: str) -> None:
     versions = _lock(device)
-    assert all(re.fullmatch(r"[\w.+]+", version) for version in versions.values())
-    extras = PROJECT["optional-dependencies"]
-    [included] = [Requirement(text).extras for text in extras["dev"] if text.startswith("raylm[")]
-    texts = [text for name in (device, "dev", *included) for text in extras[name] if not text.startswith("raylm[")]
-    for text in [*PROJECT["dependencies"], *texts]:
-        requirement = Requirement(text)
-        assert versions[requirement.name.lower()] in requirement.specifier, text
+    assert all(re.fullmatch(r"[\w.+]+", version) for version in (versions | _lock("dev")).values())
+    _check_versions(versions, PROJECT["dependencies"])
+    for extra in (device, *LOCKED_EXTRAS):
+        _check_versions(versions, EXTRAS[extra])
+    _check_versions(versions | _lock("dev"), EXTRAS["dev"] + EXTRAS["llamacpp"])
+
+
+@pytest.mark.parametrize("device", ["cpu", "gpu"])
+def test_tools_for_development_are_added_without_changing_a_version(device: str) -> None:
+    versions = _lock(device)
+    assert not versions.keys() & {"ipykernel", "moto", "mypy", "pytest", "ruff", "trl"}
+    assert versions.items() <= (versions | _lock("dev")).items()
+
+
+def test_flash_attn_is_in_no_lock_and_uv_knows_its_metadata() -> None:
+    (metadata,) = PYPROJECT["tool"]["uv"]["dependency-metadata"]
+    assert f"{metadata['name']}=={metadata['version']}" in EXTRAS["flash-attn"]
+    assert "flash-attn" not in _lock("cpu") | _lock("gpu") | _lock("dev")
+
+
+@pytest.mark.parametrize(("target", "has_tools"), [("quickstart", False), ("lint", True), ("test", True)])
+def test_each_target_installs_what_it_needs(app: Path, target: str, has_tools: bool) -> None:
+    commands = subprocess.check_output(["make", "--dry-run", target, "DEVICE=cpu"], cwd=app, text=True)
+    assert "requirements/cpu.lock" in commands
+    assert ("requirements/dev.lock" in commands) == has_tools
+
+
+@pytest.mark.parametrize(
+    ("working", "expected"),
+    [
+        (["python3.11", "python3.12"], "python3.11 -m venv"),
+        (["python3.13", "python3"], "python3.13 -m venv"),
+        ([], "Found no CPython 3.11 to 3.13"),
+    ],
+)
+def test_make_takes_the_first_python_that_starts(app: Path, working: list[str], expected: str) -> None:
+    """The other commands exist and fail, like those of pyenv. No environment is created, so make ends there."""
+    for name in ("python3.11", "python3.12", "python3.13", "python3"):
+        script = f'[ "$1" = -c ] || echo {name} "$@"' if name in working else "exit 127"
+        (app / name).write_text(f"#!/bin/sh\n{script}\n")
+        (app / name).chmod(0o755)
+    environment = {"PATH": f"{app}{os.pathsep}{os.environ['PATH']}"}
+    done = subprocess.run(["make", "setup", "DEVICE=cpu"], cwd=app, env=environment, capture_output=True, text=True)
+    assert expected in done.stdout
 
 
 def test_both_locks_have_equal_versions_of_the_dependencies() -> None:
@@ -64,6 +115,7 @@ def test_the_image_has_all_files_that_the_installation_needs(app: Path, device: 
     done = subprocess.run(f"{_install_line(device)} --dry-run", shell=True, cwd=app, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert f"-v '^deepspeed==' requirements/{device}.lock" in done.stdout
+    assert "dev.lock" not in done.stdout
 
 
 @pytest.mark.slow
@@ -72,15 +124,19 @@ def test_the_image_installs_the_versions_of_the_lock(app: Path) -> None:
     subprocess.run(_install_line("cpu"), shell=True, cwd=app, check=True)
     listed = subprocess.check_output([".venv/bin/uv", "pip", "list", "--format=freeze"], cwd=app, text=True)
     installed = dict(line.split("==") for line in listed.splitlines())
-    assert {name: installed.get(name) for name in _lock("cpu")} == _lock("cpu")
+    assert _lock("cpu").items() <= installed.items()
+    assert not installed.keys() & _lock("dev").keys()
     shutil.copytree(ROOT / "raylm", app / "raylm", dirs_exist_ok=True)  # as the last COPY does
     subprocess.run([".venv/bin/raylm", "--version"], cwd=app, check=True)
 
 
 @pytest.mark.slow
-def test_all_packages_for_gpus_exist(tmp_path: Path) -> None:
-    """Resolves them only, because they need 10 GB."""
-    wheels = [f"{name}=={version}" for name, version in _lock("gpu").items() if name != "deepspeed"]
-    (tmp_path / "wheels.txt").write_text("\n".join(wheels))
-    uv = [Path(sys.executable).with_name("uv"), "pip", "install", "--python", sys.executable]
-    subprocess.run([*uv, "--dry-run", "--no-config", "--no-deps", "-r", tmp_path / "wheels.txt"], check=True)
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
+def test_the_locks_for_gpus_are_complete(python: str) -> None:
+    """Resolves them only, because they need 10 GB. This also shows that uv installs all packages that vLLM asks for."""
+    command = [UV, "pip", "compile", "pyproject.toml", "--quiet", "--no-header", "--no-annotate"]
+    command += ["--python", sys.executable, "--python-version", python, "--extra", "gpu", "--extra", "dev"]
+    command += ["--constraints", "requirements/gpu.lock", "--constraints", "requirements/dev.lock"]
+    resolved = dict(line.split("==") for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines())
+    assert resolved.items() <= (_lock("gpu") | _lock("dev")).items()
+    assert resolved.keys() >= TORCH_PACKAGES

@@ -37,4 +37,4 @@ def test_a_chat_without_vllm(
 def test_without_any_engine_the_error_names_the_extra(missing: set[str], capsys: pytest.CaptureFixture[str]) -> None:
     missing.add("xllamacpp")
     assert main(["chat", "tiny.gguf"]) == 2
-    assert "pip install 'raylm[llamacpp]'" in capsys.readouterr().err
+    assert "pip install -e '.[llamacpp]'" in capsys.readouterr().err

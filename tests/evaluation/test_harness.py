@@ -1,4 +1,4 @@
-"""Tasks of lm-evaluation-harness. Most tests need it: pip install 'raylm[harness]'."""
+"""Tasks of lm-evaluation-harness. Most tests need the extra `harness`."""
 
 import json
 import sys
@@ -33,14 +33,14 @@ def questions_of(name: str, folder: Path, **settings: Any) -> list[Question]:
 def test_without_lm_eval_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "lm_eval", None)
     for name in ("lm_eval:mmlu", "ifeval"):
-        with pytest.raises(ConfigError, match=r"needs lm-evaluation-harness, .* pip install 'raylm\[harness\]'"):
+        with pytest.raises(ConfigError, match=r"needs lm-evaluation-harness, .* pip install -e '\.\[harness\]'"):
             questions_of(name, tmp_path)
 
 
 @pytest.fixture
 def harness(monkeypatch: pytest.MonkeyPatch) -> Any:
     """lm-eval, without the description of the machine, for which it runs `pip list` at each evaluation."""
-    module = pytest.importorskip("lm_eval", reason="needs raylm[harness]")
+    module = pytest.importorskip("lm_eval", reason="needs the extra `harness`")
     monkeypatch.setattr("lm_eval.evaluator.add_env_info", lambda results: None)
     return module
 

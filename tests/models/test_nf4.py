@@ -173,5 +173,5 @@ def test_a_model_without_linear_modules_is_refused() -> None:
 def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     check_bitsandbytes()
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
-    with pytest.raises(ModelError, match=r"pip install 'raylm\[quantization\]'"):
+    with pytest.raises(ModelError, match=r"pip install -e '\.\[quantization\]'"):
         check_bitsandbytes()

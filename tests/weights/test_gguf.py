@@ -92,7 +92,7 @@ def _save_model(folder: Path, family: str, tokenizer: Any) -> Any:
 @contextmanager
 def _llama_cpp(file: Path) -> Iterator[Any]:
     """Runs llama.cpp's server, and yields a function that sends a request."""
-    pytest.importorskip("xllamacpp", reason="needs pip install 'raylm[llamacpp]'")
+    pytest.importorskip("xllamacpp", reason="needs the extra `llamacpp`")
     with serve_gguf(file, context=256, num_threads=1) as address:
 
         def post(route: str, body: dict[str, Any]) -> Any:

@@ -21,7 +21,7 @@ from pydantic import JsonValue
 
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, first_line
+from raylm.errors import ConfigError, first_line, suggest_extra
 from raylm.runs.metrics import METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
@@ -70,9 +70,7 @@ def check_trackers(config: MetricsConfig) -> None:
         packages += ["sqlalchemy", "alembic"]  # MLflow's client needs them to write a database
     for name in packages:
         if find_spec(name) is None:
-            raise ConfigError(
-                "metrics.report_to", f"{name} is not installed.", "Install it: pip install 'raylm[tracking]'."
-            )
+            raise ConfigError("metrics.report_to", f"{name} is not installed.", suggest_extra("tracking"))
     if "wandb" in config.report_to and config.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
         import wandb
 

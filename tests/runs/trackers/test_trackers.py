@@ -239,7 +239,7 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
         check_trackers(section("metrics.report_to=[wandb]"))
     real = importlib.util.find_spec
     monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))
-    with pytest.raises(ConfigError, match=r"wandb is not installed\. Install it: pip install 'raylm\[tracking\]'"):
+    with pytest.raises(ConfigError, match=r"wandb is not installed\. .* pip install -e '\.\[tracking\]'"):
         check_trackers(section("metrics.report_to=[wandb]"))
     with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. Install it"):
         check_trackers(section("metrics.report_to=[mlflow]"))
