@@ -3,7 +3,6 @@
 Takes about two minutes on two CPU cores.
 """
 
-import logging
 import sys
 from pathlib import Path
 
@@ -17,8 +16,6 @@ BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 def main() -> None:
-    logging.basicConfig(format="%(message)s", stream=sys.stderr)
-    logging.getLogger("raylm").setLevel(logging.INFO)
     print("\n== Fine-tuning the model on 128 conversations", file=sys.stderr)
     result = raylm.train(HERE / "quickstart.yaml", {"data.train": str(HERE / "data/identity.json")})
     if result.export_dir is None:

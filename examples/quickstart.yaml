@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/train.json
 # Gives SmolLM2-135M-Instruct a new identity in one epoch over 128 short conversations.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/tasks.json
 # Two tasks for `raylm evaluate MODEL tasks=examples/tasks.yaml`. The quickstart uses them.
 tasks:
   identity:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/train.json
 # A few steps with a low-rank adapter: a first look at a run, a cluster or a job in about a minute.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

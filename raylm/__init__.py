@@ -1,12 +1,24 @@
-"""raylm: fine-tune, evaluate and serve large language models in one Ray-native system.
+"""raylm: fine-tune, evaluate and serve large language models in one Ray-native system (docs/python.md).
 
-Each function of this module does the same as the command of its name. Heavy packages are imported only when a function
-is called and its configuration is valid.
+Each function does the same as the command of its name. Classes are imported when they are first used, and heavy
+packages when a function is called and its configuration is valid.
 """
 
+import importlib
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from raylm.errors import (
+    CheckpointError,
+    ClusterError,
+    ConfigError,
+    DataError,
+    ModelError,
+    RaylmError,
+    RunDirError,
+    ServingError,
+    TrainingError,
+)
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
 from raylm.sdk.serving import delete_records, deploy, serve, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
@@ -14,10 +26,130 @@ from raylm.sdk.weights import distill_draft, export_gguf, extend_vocabulary, mer
 from raylm.version import __version__
 
 if TYPE_CHECKING:
+    from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
+    from raylm.config.draft import DistillDraftConfig
+    from raylm.config.evaluation import EvaluateConfig, JudgeConfig, PeriodicEvaluationConfig
+    from raylm.config.generate import GenerateConfig
+    from raylm.config.limits import LimitsConfig
+    from raylm.config.metrics import MetricsConfig, MlflowConfig, WandbConfig
+    from raylm.config.objective import ObjectiveConfig
+    from raylm.config.rollout import RewardConfig, RolloutConfig
+    from raylm.config.score import ScoreConfig
+    from raylm.config.search_space import DimensionConfig
+    from raylm.config.serving import ModelArgs, ServeConfig
+    from raylm.config.shared import ClusterConfig, ModelConfig, RopeConfig, RunConfig
+    from raylm.config.speculative import SpeculationConfig
+    from raylm.config.sweep import BudgetConfig, ResourcesConfig, SchedulerConfig, SearchConfig, SweepConfig
+    from raylm.config.train import TrainConfig
+    from raylm.config.trainer import (
+        CheckpointConfig,
+        DeepspeedConfig,
+        ExportConfig,
+        FsdpConfig,
+        LisaConfig,
+        LoraConfig,
+        LossConfig,
+        OptimizerConfig,
+        ScheduleConfig,
+        TrainerConfig,
+    )
+    from raylm.config.vocabulary import VocabularyConfig
+    from raylm.data.sources.records import DeletedRecords
+    from raylm.evaluation.judge import JudgeResult
+    from raylm.evaluation.run import EvaluationResult
+    from raylm.inference.generate import GenerateResult
+    from raylm.inference.score import ScoreResult
+    from raylm.runs.reports.explain import ExplainedRow
+    from raylm.serving.deploy import Deployment
+    from raylm.serving.server import Endpoint
+    from raylm.serving.verify import Verification
+    from raylm.training.callbacks.base import Callback, Run, StepResult
+    from raylm.training.export import ExportResult
+    from raylm.training.planning.plan import Plan
+    from raylm.training.replay import Replay
+    from raylm.training.run import TrainResult
     from raylm.training.session import Session
+    from raylm.tuning.results import SweepResult
+    from raylm.weights.draft_training import DistillResult
+    from raylm.weights.gguf_export import GgufResult
+    from raylm.weights.merge import MergeResult
+    from raylm.weights.quantization.quantize import QuantizeResult
+    from raylm.weights.vocabulary.extend import VocabularyResult
 
 __all__ = [
+    "BudgetConfig",
+    "Callback",
+    "CheckpointConfig",
+    "CheckpointError",
+    "ClusterConfig",
+    "ClusterError",
+    "ConfigError",
+    "DataConfig",
+    "DataError",
+    "DeepspeedConfig",
+    "DeletedRecords",
+    "Deployment",
+    "DimensionConfig",
+    "DistillDraftConfig",
+    "DistillResult",
+    "Endpoint",
+    "EvalSourceConfig",
+    "EvaluateConfig",
+    "EvaluationResult",
+    "ExplainedRow",
+    "ExportConfig",
+    "ExportResult",
+    "FsdpConfig",
+    "GenerateConfig",
+    "GenerateResult",
+    "GgufResult",
+    "JudgeConfig",
+    "JudgeResult",
+    "LimitsConfig",
+    "LisaConfig",
+    "LoraConfig",
+    "LossConfig",
+    "MergeResult",
+    "MetricsConfig",
+    "MlflowConfig",
+    "ModelArgs",
+    "ModelConfig",
+    "ModelError",
+    "ObjectiveConfig",
+    "OptimizerConfig",
+    "PeriodicEvaluationConfig",
+    "Plan",
+    "QuantizeResult",
+    "RaylmError",
+    "Replay",
+    "ResourcesConfig",
+    "RewardConfig",
+    "RolloutConfig",
+    "RopeConfig",
+    "Run",
+    "RunConfig",
+    "RunDirError",
+    "ScheduleConfig",
+    "SchedulerConfig",
+    "ScoreConfig",
+    "ScoreResult",
+    "SearchConfig",
+    "ServeConfig",
+    "ServingError",
     "Session",
+    "SourceConfig",
+    "SpeculationConfig",
+    "StepResult",
+    "SweepConfig",
+    "SweepResult",
+    "TrainConfig",
+    "TrainResult",
+    "TrainerConfig",
+    "TrainingError",
+    "Verification",
+    "VocabularyConfig",
+    "VocabularyResult",
+    "WandbConfig",
     "__version__",
     "compare",
     "connect",
@@ -43,19 +175,79 @@ __all__ = [
     "verify",
 ]
 
+_CLASSES = {
+    "raylm.config.data": ["DataConfig", "EvalSourceConfig", "SourceConfig"],
+    "raylm.config.draft": ["DistillDraftConfig"],
+    "raylm.config.evaluation": ["EvaluateConfig", "JudgeConfig", "PeriodicEvaluationConfig"],
+    "raylm.config.generate": ["GenerateConfig"],
+    "raylm.config.limits": ["LimitsConfig"],
+    "raylm.config.metrics": ["MetricsConfig", "MlflowConfig", "WandbConfig"],
+    "raylm.config.objective": ["ObjectiveConfig"],
+    "raylm.config.rollout": ["RewardConfig", "RolloutConfig"],
+    "raylm.config.score": ["ScoreConfig"],
+    "raylm.config.search_space": ["DimensionConfig"],
+    "raylm.config.serving": ["ModelArgs", "ServeConfig"],
+    "raylm.config.shared": ["ClusterConfig", "ModelConfig", "RopeConfig", "RunConfig"],
+    "raylm.config.speculative": ["SpeculationConfig"],
+    "raylm.config.sweep": ["BudgetConfig", "ResourcesConfig", "SchedulerConfig", "SearchConfig", "SweepConfig"],
+    "raylm.config.train": ["TrainConfig"],
+    "raylm.config.trainer": [
+        "CheckpointConfig",
+        "DeepspeedConfig",
+        "ExportConfig",
+        "FsdpConfig",
+        "LisaConfig",
+        "LoraConfig",
+        "LossConfig",
+        "OptimizerConfig",
+        "ScheduleConfig",
+        "TrainerConfig",
+    ],
+    "raylm.config.vocabulary": ["VocabularyConfig"],
+    "raylm.data.sources.records": ["DeletedRecords"],
+    "raylm.evaluation.judge": ["JudgeResult"],
+    "raylm.evaluation.run": ["EvaluationResult"],
+    "raylm.inference.generate": ["GenerateResult"],
+    "raylm.inference.score": ["ScoreResult"],
+    "raylm.runs.reports.explain": ["ExplainedRow"],
+    "raylm.serving.deploy": ["Deployment"],
+    "raylm.serving.server": ["Endpoint"],
+    "raylm.serving.verify": ["Verification"],
+    "raylm.training.callbacks.base": ["Callback", "Run", "StepResult"],
+    "raylm.training.export": ["ExportResult"],
+    "raylm.training.planning.plan": ["Plan"],
+    "raylm.training.replay": ["Replay"],
+    "raylm.training.run": ["TrainResult"],
+    "raylm.training.session": ["Session"],
+    "raylm.tuning.results": ["SweepResult"],
+    "raylm.weights.draft_training": ["DistillResult"],
+    "raylm.weights.gguf_export": ["GgufResult"],
+    "raylm.weights.merge": ["MergeResult"],
+    "raylm.weights.quantization.quantize": ["QuantizeResult"],
+    "raylm.weights.vocabulary.extend": ["VocabularyResult"],
+}
+"""Module -> the classes that are imported from it when they are first used."""
+
 # peft imports bitsandbytes. On CPUs, it warns of a missing package that only speeds up 4-bit inference.
 logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
 
 
-def __getattr__(name: str) -> Any:
-    """Imports the class Session when it is used."""
-    if name == "Session":
-        from raylm.training.session import Session
-
-        return Session
+def _import_class(name: str) -> type:
+    """Returns a class of `_CLASSES`. Raises AttributeError for other names."""
+    for module, names in _CLASSES.items():
+        if name in names:
+            return getattr(importlib.import_module(module), name)
     from raylm.config.migration import FORMER_NAMES, describe_renaming
 
     message = f"module 'raylm' has no attribute {name!r}"
     if new_name := FORMER_NAMES.get(f"raylm.{name}"):
         message += f". {describe_renaming(new_name)}"
     raise AttributeError(message)
+
+
+def __dir__() -> list[str]:
+    return __all__
+
+
+if not TYPE_CHECKING:  # type checkers would accept every misspelled name of a module with `__getattr__`
+    __getattr__ = _import_class

@@ -31,7 +31,16 @@ def last_line(text: object) -> str:
 
 
 class RaylmError(Exception):
-    """An error that the user can fix. The CLI prints it in one line and exits with code 2."""
+    """An error that the user can fix. The CLI prints it in one line and exits with code 2.
+
+    where: the setting, or the file and line. problem: what is wrong. remedy: how to fix it; may be empty.
+
+    Example:
+        try:
+            raylm.train("run.yaml")
+        except raylm.RaylmError as error:
+            print(error.where, error.problem, error.remedy)
+    """
 
     def __init__(self, where: str, problem: str, remedy: str = "") -> None:
         super().__init__(where, problem, remedy)

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/ray-serve.json
 # Usage: serve deploy serve/chat.yaml, from any folder. It imports only the installed package.
 proxy_location: HeadOnly
 http_options:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/ray-serve.json
 # Usage: serve deploy serve/models.yaml. It serves two models at one URL.
 proxy_location: HeadOnly
 http_options:

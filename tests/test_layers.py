@@ -22,7 +22,7 @@ LAYERS = [
     ("evaluation",),
     ("training",),
     ("tuning", "weights"),
-    ("sdk",),
+    ("sdk", "schemas"),
     ("__init__",),
     ("cli",),
 ]

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # DPO: beta x learning rate. Only the first trial computes the reference log-probabilities.
 base: examples/alignment/dpo.yaml
 dir: runs/sweeps/dpo

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # GRPO: learning rate x number of completions per prompt.
 base: examples/alignment/grpo.yaml
 dir: runs/sweeps/grpo

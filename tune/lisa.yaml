@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # LISA: number of active decoder blocks x steps until new ones are chosen. All combinations.
 base: examples/methods/lisa.yaml
 set:

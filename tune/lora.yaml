@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # LoRA: rank x alpha x learning rate. Twelve trials: the first six are random, the others are chosen by TPE. ASHA stops
 # trials that are not among the best third at a rung.
 base: examples/methods/lora.yaml

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # The optimizers of LMFlow's comparison, each at four learning rates of its suggested range: GPT-2 on a tenth of Alpaca.
 # It needs a GPU; tune/optimizers_cpu.yaml is a smaller version for two CPU cores. For local copies of model and data:
 #   raylm sweep tune/optimizers.yaml model.path=FOLDER data.train=FILE

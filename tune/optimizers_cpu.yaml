@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
 # tune/optimizers.yaml for two CPU cores: SmolLM2-135M-Instruct, 128 conversations, 8 steps, 2 learning rates per optimizer.
 base: examples/methods/full.yaml
 set:

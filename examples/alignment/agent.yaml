@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Trains the model of an agent (agent.py), an ordinary program that uses the openai package (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

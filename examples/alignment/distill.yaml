@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # SmolLM2-135M-Instruct learns a skill from a larger model (docs/distillation.md): it generates completions, and the teacher
 # corrects each token. First, run: raylm train examples/alignment/teacher.yaml
 model:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Teaches SmolLM2-135M-Instruct to reply in one sentence, from pairs of a short and a long completion (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

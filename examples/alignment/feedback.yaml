@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # SmolLM2-135M-Instruct learns from the users of a server, who have rated and corrected its completions (docs/feedback.md).
 # First, run: raylm serve HuggingFaceTB/SmolLM2-135M-Instruct record=traffic
 model:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Teaches SmolLM2-135M-Instruct to use a given word in one short sentence, by trial and reward (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Iterative DPO: generates completions, then trains on pairs of the best and the worst one (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

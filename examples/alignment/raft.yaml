@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Reward-ranked fine-tuning: trains on the best of 8 completions to each prompt, in three generation batches (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Trains a reward model that prefers completions of one sentence (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

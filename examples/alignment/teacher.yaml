@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Teaches SmolLM2-360M-Instruct to use a given word in one short sentence: the teacher of distill.yaml.
 model:
   path: HuggingFaceTB/SmolLM2-360M-Instruct

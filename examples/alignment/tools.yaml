@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Trains a model to call a tool, the calculator in calculator.py (docs/online-training.md). Each prompt begins with two
 # examples, so the model calls it in about half of its first rollouts.
 model:

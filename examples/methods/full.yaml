@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Full fine-tuning: trains all weights. It needs the most memory: 16 bytes per parameter for the weights, the
 # gradients and the state of AdamW, in fp32.
 model:

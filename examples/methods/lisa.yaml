@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LISA: trains two decoder blocks at a time, and the embedding, final norm and output layer. Only trained weights need
 # memory for gradients and optimizer state.
 model:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. The planner gives 18.8 GiB for one block and at most
 # 21.4 for two, and 35 GiB of host memory (docs/lisa.md). To check this on any machine:
 #   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5

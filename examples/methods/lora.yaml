@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LoRA: trains adapters of rank 16 in all linear modules. The other weights are frozen, so gradients and optimizer
 # state are small. The run writes an adapter folder and the merged model.
 model:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA: like LoRA, with the frozen weights of the decoder blocks in 4 bits (NF4). Needs pip install
 # 'raylm[quantization]'. The run writes an adapter folder and the merged model.
 model:

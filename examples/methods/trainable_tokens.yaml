@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # New rows: trains only the embedding and output rows of tokens that `raylm vocab extend` added. All other weights
 # stay the same. Create the model first:
 #   raylm vocab extend HuggingFaceTB/SmolLM2-135M-Instruct --special '<|act|>' --output runs/extended

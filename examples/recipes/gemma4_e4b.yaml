@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LoRA on gemma-4-E4B-it with one GPU of 24 GB.
 # Memory is planned, not measured: 14.9 GiB for the weights, 19.5 GiB at the peak, without CUDA's own memory.
 # The weights include the frozen towers for images and audio, with the default sizes of transformers.

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA on gpt-oss-20b with one GPU of 24 GB.
 # Memory is planned, not measured: 12.0 GiB for the weights, 15.7 GiB at the peak, without CUDA's own memory.
 # Needs pip install 'raylm[quantization]'. The first run converts the MXFP4 files to bf16, which needs 39 GiB of disk

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LoRA on Llama-3.1-8B-Instruct with one GPU of 24 GB.
 # Memory is planned, not measured: 15.1 GiB for the weights, 17.8 GiB at the peak, without CUDA's own memory.
 # The model is gated: accept its license on the hub, and run `hf auth login`.

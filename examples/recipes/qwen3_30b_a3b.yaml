@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA on Qwen3-30B-A3B with one GPU of 24 GB.
 # Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at the peak, without CUDA's own memory.
 # Needs pip install 'raylm[quantization]'. The experts are stored in 4 bits, and the adapters train attention.

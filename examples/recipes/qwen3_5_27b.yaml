@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA on Qwen3.5-27B with one GPU of 32 GB.
 # Memory is planned, not measured: 17.7 GiB for the weights, 23.8 GiB at the peak, without CUDA's own memory.
 # Needs pip install 'raylm[quantization]'. Install flash-linear-attention and causal-conv1d. The plan is for

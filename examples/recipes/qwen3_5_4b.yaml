@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # LoRA on Qwen3.5-4B with one GPU of 16 GB.
 # Memory is planned, not measured: 8.6 GiB for the weights, 11.6 GiB at the peak, without CUDA's own memory.
 # The plan is for bf16. Older GPUs of this size, such as the T4, lack it and use fp16, which was not planned.

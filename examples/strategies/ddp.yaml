@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # DDP: each of the two workers has the full model and processes half of each global batch. This is the fastest
 # strategy if the model fits on one GPU.
 model:

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # FSDP: each of the two workers has half of the weights, gradients and optimizer state. The weights of a decoder block
 # are gathered when it is computed.
 model:

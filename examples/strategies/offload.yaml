@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # ZeRO-3 with weights and optimizer state in host memory, for models that are larger than the memory of the GPUs.
 # Steps are slower, because weights are copied to the GPU and updated on the CPU. Larger batches reduce this overhead.
 model:

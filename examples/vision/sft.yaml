@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../../raylm/schemas/train.json
 # Trains a vision-language model to answer questions about pictures. `python examples/vision/tiny.py` first creates a
 # tiny model and its data. For a real model, set model.path, for example to HuggingFaceTB/SmolVLM-256M-Instruct, use
 # your own data, and lower the learning rate to 2.0e-5.

@@ -18,6 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
 from raylm.runs.run_dir import CONFIG_FILE
+from raylm.schemas import list_schemas, locate_schema
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.urls import hide_secrets
 
@@ -50,13 +51,15 @@ def add(commands: Commands) -> None:
 
 
 def add_config(commands: Commands) -> None:
-    """Declares config show and config explain."""
+    """Declares config show, config explain and config schema."""
     config = add_group(commands, "config", "inspect configurations")
     show = add_command(config, "show", _show, "print the resolved configuration")
     show.add_argument("config", help="YAML configuration")
     add_overrides(show)
     explain_setting = add_command(config, "explain", _explain, "describe a setting")
     explain_setting.add_argument("key", help="setting or section, such as optimizer.learning_rate")
+    schema = add_command(config, "schema", _print_schema, "print the first line that makes an editor check a YAML file")
+    schema.add_argument("kind", choices=list_schemas(), help="kind of the YAML file")
 
 
 @contextlib.contextmanager
@@ -86,40 +89,19 @@ def _train(options: Namespace) -> None:
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return
-    run_dir = Path(result.run_dir)
-    metrics = result.metrics
-    rejected = result.data["rejected"]
-    if result.stopped:
-        print(f"stopped         after step {result.steps}: {result.stopped}. Continue with training.resume=auto.")
-    labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
-    if "train/reward" in metrics:  # the loss of a policy gradient says nothing
-        labels = {"reward": "train/reward", "evaluation": "eval/reward"}
-    for label, key in labels.items():
-        if key in metrics:
-            print(f"{label:<16}{metrics[key]:.4g}")
-    if rejected:
-        reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
-        print(f"rejected rows   {sum(rejected.values())} ({reasons}), listed in {run_dir / 'rejected.jsonl'}")
-    print(f"run directory   {run_dir}")
-    print(f"report          {result.report}")
-    if result.export_dir:
-        best = "" if result.exported_step == result.steps else f" of {result.steps}: the best one (checkpoint.metric)"
-        print(f"exported step   {result.exported_step}{best}")
-        print(f"model           {result.export_dir}")
-        if "://" in result.export_dir:
-            return
-        is_scorer = has_score_head(read_json(Path(result.export_dir) / "config.json").get("architectures"))
-        system = read_yaml(run_dir / CONFIG_FILE)["data"].get("system")
-        shown_dir = run_dir.relative_to(Path.cwd()) if run_dir.is_relative_to(Path.cwd()) else run_dir
-        if is_scorer:
-            command = ["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"]
-        elif system:
-            command = ["raylm", "chat", str(shown_dir), "--system", system]
-        else:
-            command = ["raylm", "chat", str(shown_dir)]
-        print(f"try it          {shlex.join(command)}")
-    elif result.adapter_dir:
-        print(f"adapter         {result.adapter_dir}")
+    print(result)
+    if result.export_dir and "://" not in result.export_dir:
+        print(f"try it          {_suggest_command(Path(result.run_dir), Path(result.export_dir))}")
+
+
+def _suggest_command(run_dir: Path, export_dir: Path) -> str:
+    """Returns a command that uses the model of a run."""
+    shown_dir = run_dir.relative_to(Path.cwd()) if run_dir.is_relative_to(Path.cwd()) else run_dir
+    if has_score_head(read_json(export_dir / "config.json").get("architectures")):
+        return shlex.join(["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"])
+    if system := read_yaml(run_dir / CONFIG_FILE)["data"].get("system"):
+        return shlex.join(["raylm", "chat", str(shown_dir), "--system", system])
+    return shlex.join(["raylm", "chat", str(shown_dir)])
 
 
 def _plan(options: Namespace) -> int:
@@ -133,9 +115,7 @@ def _plan(options: Namespace) -> int:
     if options.json:
         print(json.dumps({**dataclasses.asdict(plan), "fits": plan.fits}))
     else:
-        from raylm.training.planning.report import format_plan
-
-        print("\n".join(format_plan(plan)))
+        print(plan)
     return 0 if plan.fits else 3
 
 
@@ -167,17 +147,7 @@ def _sweep(options: Namespace) -> int:
     if options.json:
         print(json.dumps(hide_secrets(dataclasses.asdict(result))))
         return 2 if all_failed else 0
-    print(f"sweep           {result.sweep_dir}")
-    print(f"trials          {', '.join(f'{count} {state}' for state, count in result.states.items())}")
-    print(f"results         {result.results}")
-    if result.best is not None:
-        print(f"best            trial {result.best}: {result.metric} {result.value:.6g} at step {result.step}")
-        print(*(f"                {key}={value}" for key, value in hide_secrets(result.settings).items()), sep="\n")
-        print(f"train it again  raylm train {result.best_config}")
-    if result.export_dir:
-        print(f"serve it        raylm serve {result.export_dir}")
-    if result.interrupted:
-        print(f"resume it       raylm sweep --resume {result.sweep_dir}")
+    print(result)
     return 2 if all_failed else 0
 
 
@@ -215,3 +185,8 @@ def _explain(options: Namespace) -> None:
 
     text = explain_setting(options.key)
     print(json.dumps(text) if options.json else text)
+
+
+def _print_schema(options: Namespace) -> None:
+    path = locate_schema(options.kind)
+    print(json.dumps({"path": str(path)}) if options.json else f"# yaml-language-server: $schema={path}")

@@ -9,7 +9,12 @@ from raylm.config.data import Sources
 
 
 class DistillDraftConfig(BaseConfig):
-    """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding."""
+    """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding.
+
+    Example:
+        data = (raylm.SourceConfig(path="prompts.jsonl"),)
+        config = raylm.DistillDraftConfig(model="runs/mine", data=data, output="draft")
+    """
 
     model: Location = Field(min_length=1)
     """Target model: hub id, folder or GGUF file."""

@@ -81,7 +81,11 @@ class PeriodicEvaluationConfig(BaseConfig):
 
 
 class EvaluateConfig(BaseConfig):
-    """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with."""
+    """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
+
+    Example:
+        config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), limit=200)
+    """
 
     model: Location = Field(min_length=1)
     """Model: run directory, hub id, folder or GGUF file. Or the URL of a server with OpenAI's API, such as
@@ -151,7 +155,11 @@ class EvaluateConfig(BaseConfig):
 
 
 class JudgeConfig(BaseConfig):
-    """Configuration of `raylm judge`: two files of completions for the same prompts, and the LLM judge."""
+    """Configuration of `raylm judge`: two files of completions for the same prompts, and the LLM judge.
+
+    Example:
+        config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini")
+    """
 
     old: Location = Field(min_length=1)
     """Completions of the old model, written by `raylm generate`."""

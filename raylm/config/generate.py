@@ -11,7 +11,11 @@ STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
 class GenerateConfig(BaseConfig):
-    """Configuration of `raylm generate`: a model, prompts or datasets, and the output."""
+    """Configuration of `raylm generate`: a model, prompts or datasets, and the output.
+
+    Example:
+        config = raylm.GenerateConfig(model="runs/mine", prompts=("Who are you?",), output="completions.jsonl")
+    """
 
     model: Location = Field(min_length=1)
     """Model: run directory, hub id, folder or GGUF file."""

@@ -9,7 +9,12 @@ from raylm.config.data import Sources
 
 
 class ScoreConfig(BaseConfig):
-    """Configuration of `raylm score`: a reward model, datasets with completions, and the output."""
+    """Configuration of `raylm score`: a reward model, datasets with completions, and the output.
+
+    Example:
+        data = (raylm.SourceConfig(path="completions.jsonl"),)
+        config = raylm.ScoreConfig(model="runs/reward", data=data, output="scores.jsonl")
+    """
 
     model: Location = Field(min_length=1)
     """Reward model: run directory, exported folder, or hub id."""

@@ -165,7 +165,11 @@ class ServeArgs(ModelArgs):
 
 
 class ServeConfig(ServeArgs):
-    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster."""
+    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
+
+    Example:
+        config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
+    """
 
     host: str = Field("127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""

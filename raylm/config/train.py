@@ -232,7 +232,13 @@ with the configuration and its section `training`."""
 
 
 class TrainConfig(BaseConfig):
-    """Configuration of `raylm train`, for the CLI, the SDK and jobs."""
+    """Configuration of `raylm train`, for the CLI, the SDK and jobs.
+
+    Example:
+        model = raylm.ModelConfig(path="HuggingFaceTB/SmolLM2-135M-Instruct")
+        data = raylm.DataConfig(train=(raylm.SourceConfig(path="chats.jsonl"),), max_seq_len=512)
+        config = raylm.TrainConfig(model=model, data=data, training=raylm.TrainerConfig(method="lora"))
+    """
 
     model: ModelConfig
     data: DataConfig

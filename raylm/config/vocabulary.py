@@ -10,7 +10,11 @@ from raylm.config.shared import ModelConfig
 
 
 class VocabularyConfig(BaseConfig):
-    """Configuration of `raylm vocab extend`, which adds tokens to a tokenizer and its model."""
+    """Configuration of `raylm vocab extend`, which adds tokens to a tokenizer and its model.
+
+    Example:
+        config = raylm.VocabularyConfig(model="openai-community/gpt2", tokens=("raylm",), output="extended")
+    """
 
     model: Location = Field(min_length=1)
     """Model to extend: hub id, folder or GGUF file."""

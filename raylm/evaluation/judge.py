@@ -27,6 +27,7 @@ from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import Line, ResultLog
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
@@ -67,7 +68,7 @@ _POSITIVE = re.compile(r"\b(?i:better|best|winner|verdict)\b")
 
 
 @dataclass(frozen=True, slots=True)
-class JudgeResult:
+class JudgeResult(ReadableResult):
     """Result of `raylm judge`.
 
     output: path of the file with the verdicts.
@@ -76,6 +77,10 @@ class JudgeResult:
     failed: number of pairs without a completion or a verdict.
     unused: these pairs, with the reasons.
     check: whether the new completions are not worse, as for `--fail-if worse`.
+
+    Example:
+        result = raylm.judge("judge.yaml")
+        print(result.wins, result.losses, result.verdict)
     """
 
     output: str

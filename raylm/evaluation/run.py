@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import EvalSourceConfig
@@ -67,8 +67,12 @@ from raylm.models.folder import (
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
+from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +82,7 @@ _GENERIC_NAMES = ("runs", "export", "best", "")
 
 
 @dataclass(frozen=True, slots=True)
-class EvaluationResult:
+class EvaluationResult(ReadableResult):
     """Result of `raylm evaluate`.
 
     results: one for each task and metric.
@@ -87,6 +91,10 @@ class EvaluationResult:
     completions: task -> completions or choices of the models side by side, the largest changes first.
     unused: task -> model -> rows without a result.
     check: whether the new model is not worse, as for `--fail-if worse`.
+
+    Example:
+        result = raylm.evaluate({"model": "runs/mine", "data": "heldout.jsonl"})
+        print(result.rows_dataframe.nlargest(5, "nats"))
     """
 
     results: list[TaskResult]
@@ -95,6 +103,19 @@ class EvaluationResult:
     completions: dict[str, list[dict[str, str]]]
     unused: Unused
     check: Check
+
+    @property
+    def rows_dataframe(self) -> "pd.DataFrame":
+        """One row for each model and each row of a task, read from `folders`. The columns are `model`, `task`, `id` and
+        the results of the row, such as `correct`, `nats`, `reward` or `error`."""
+        import pandas as pd
+
+        tasks = list(dict.fromkeys(result.task for result in self.results))
+        rows = []
+        for model, folder in self.folders.items():
+            for task, lines in read_results(Path(folder), tasks).items():
+                rows += [{"model": model, "task": task, **line} for line in lines]
+        return pd.DataFrame(rows)
 
     def __str__(self) -> str:
         return "\n".join(

@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=../schemas/tasks.json
 # Tasks of `raylm evaluate`. Prompts and choices are those of lm-evaluation-harness without examples, so that scores can
 # be compared.
 tasks:

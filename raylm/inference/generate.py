@@ -37,7 +37,7 @@ from raylm.inference.batches import (
 )
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.generate_stage import PROMPTS, GenerateStage, collect_templates
-from raylm.inference.output import check_output
+from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
@@ -45,10 +45,12 @@ from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_suppor
 from raylm.models.rope import check_lengths
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
+    import ray.data
     from ray.data import ActorPoolStrategy, Dataset
 
 logger = logging.getLogger(__name__)
@@ -62,7 +64,7 @@ _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 
 
 @dataclass(frozen=True, slots=True)
-class GenerateResult:
+class GenerateResult(ReadableResult):
     """Result of `raylm generate`.
 
     output: path of the completions (docs/generate.md).
@@ -71,6 +73,10 @@ class GenerateResult:
     failed: kind of error -> number of rows; the output has the reason of each.
     resumed: number of rows that earlier attempts have finished.
     tokens_per_second: throughput of this attempt, from the first request; None if it has generated nothing.
+
+    Example:
+        result = raylm.generate("generate.yaml")
+        result.to_dataset().write_parquet("/shared/completions")
     """
 
     output: str
@@ -80,6 +86,10 @@ class GenerateResult:
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
     tokens_per_second: float | None = None
+
+    def to_dataset(self) -> "ray.data.Dataset":
+        """Returns the rows of `output` as a lazy Dataset, in the order of the input. Connects to Ray if necessary."""
+        return read_output_dataset(self.output)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,16 +1,19 @@
-"""Writes the output as JSON Lines, plain or gzipped. The file is complete or absent."""
+"""Writes the output as JSON Lines, plain or gzipped, and reads it. The file is complete or absent."""
 
 import gzip
 import io
 import json
 import os
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.utils.filesystem import format_path, get_scheme
+
+if TYPE_CHECKING:
+    import ray.data
 
 
 def check_output(output: str) -> None:
@@ -52,3 +55,26 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
         raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free disk space.") from None
     finally:
         partial.unlink(missing_ok=True)
+
+
+def read_output_dataset(output: str) -> "ray.data.Dataset":
+    """Returns the rows of an output as a lazy Dataset. A key that only some rows have is None in the others.
+
+    A task on this node reads the file, because other nodes may not have it. `ray.data.read_json` is not used: it turns
+    completions such as "42" into numbers.
+    """
+    import ray.data
+
+    files = ray.data.from_items([{"path": str(Path(output).expanduser().absolute())}])
+    this_node = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
+    return files.flat_map(_read_output, num_cpus=0, label_selector=this_node)
+
+
+def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
+    empty_row = dict.fromkeys(key for row in _read_rows(file["path"]) for key in row)
+    return (empty_row | row for row in _read_rows(file["path"]))
+
+
+def _read_rows(path: str) -> Iterator[dict[str, Any]]:
+    with gzip.open(path) if path.endswith(".gz") else open(path, "rb") as file:
+        yield from map(json.loads, file)

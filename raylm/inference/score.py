@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 from pydantic import JsonValue
@@ -28,22 +28,30 @@ from raylm.data.templates.reasoning import get_final_answer
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.inference.batches import READ_CPUS, decode_batches, encode_batches, read_unfinished_batches
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.output import check_output
+from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.display import ReadableResult
+
+if TYPE_CHECKING:
+    import ray.data
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ScoreResult:
+class ScoreResult(ReadableResult):
     """Result of `raylm score`. The counts include earlier attempts.
 
     rows, completions: number of rows, and of the completions in them that were scored.
     failed: kind of error -> number of rows; the output has the error of each row.
     resumed: number of rows that earlier attempts have scored.
+
+    Example:
+        result = raylm.score("score.yaml")
+        result.to_dataset().show(3)
     """
 
     output: str
@@ -51,6 +59,10 @@ class ScoreResult:
     completions: int
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
+
+    def to_dataset(self) -> "ray.data.Dataset":
+        """Returns the rows of `output` as a lazy Dataset, in the order of the input. Connects to Ray if necessary."""
+        return read_output_dataset(self.output)
 
 
 def check_scoring(config: ScoreConfig) -> None:

@@ -10,12 +10,15 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import JsonValue
 
 from raylm.config.train import TrainConfig
 from raylm.utils.files import write_atomically
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
@@ -160,6 +163,16 @@ class JsonlTail:
 def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
     """Returns the lines of metrics.jsonl."""
     return JsonlTail(run_dir / METRICS_FILE, from_start=True).read()
+
+
+def read_metrics_dataframe(run_dir: Path) -> "pd.DataFrame":
+    """Returns metrics.jsonl with one row for each step, in which the lines of this step are joined."""
+    import pandas as pd
+
+    steps: dict[int, dict[str, Any]] = {}
+    for line in read_metrics(run_dir):
+        steps.setdefault(line["step"], {}).update(line)
+    return pd.DataFrame(list(steps.values())) if steps else pd.DataFrame(columns=["step", "time"])
 
 
 def read_events(run_dir: Path) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""Shows the progress of a run or a sweep: updated in place in a terminal, otherwise as log lines.
+"""Shows the progress of a run or a sweep: updated in place in a terminal or notebook, otherwise as log lines.
 
 Workers may be on other machines, so the progress of a run is read from its directory: events.jsonl and metrics.jsonl.
 """
@@ -17,6 +17,7 @@ from typing import Any, TextIO
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
+from raylm.utils.display import draw_in_notebook, is_notebook
 from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
@@ -37,7 +38,12 @@ def show_progress(
     max_interval_s: maximum time between log lines, if the stream is not a terminal.
     """
     stream = stream or sys.stderr
-    show = _draw_on(stream) if stream.isatty() else _log_at_intervals(max_interval_s)
+    if is_notebook():
+        show = draw_in_notebook()
+    elif stream.isatty():
+        show = _draw_on(stream)
+    else:
+        show = _log_at_intervals(max_interval_s)
     stop = threading.Event()
 
     def follow() -> None:

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.display import shows_log
+
 if TYPE_CHECKING:
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
     from raylm.config.generate import GenerateConfig
@@ -17,13 +19,29 @@ if TYPE_CHECKING:
     from raylm.inference.score import ScoreResult
 
 
+@shows_log
 def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides: Overrides = ()) -> GenerateResult:
-    """Batch inference: generates completions for prompts or a dataset with vLLM, and writes them to files
-    (docs/generate.md).
+    """Batch inference: generates completions for prompts or a dataset with vLLM (docs/generate.md).
 
-    config: a YAML file, a mapping or a GenerateConfig. `data` accepts objects, as in `train`. The same call resumes a
-    killed one. The output has an error for each row without a completion, and the result counts them. Raises
-    RaylmError.
+    The same call resumes a killed one.
+
+    Args:
+        config: A YAML file, a mapping or a `GenerateConfig`. `data` accepts objects, as in `train`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The path of the output, and counts. A row without a completion raises no error: the output has the reason, and
+        `failed` counts it.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid.
+        DataError: The data cannot be read, or the output cannot be written.
+        ModelError: The model cannot be loaded.
+        RunDirError: The output belongs to another model, other data or other settings.
+
+    Example:
+        result = raylm.generate({"model": "runs/mine", "data": frame, "output": "completions.jsonl"})
+        result.to_dataset().show(3)
     """
     from raylm.config.generate import GenerateConfig
     from raylm.data.sources.copies import copy_for_results
@@ -38,11 +56,26 @@ def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides:
         return run_generation(copied)
 
 
+@shows_log
 def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overrides = ()) -> ScoreResult:
     """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
-    config: a YAML file, a mapping or a ScoreConfig. `data` accepts objects, as in `train`. The same call resumes a
-    killed one. Raises RaylmError.
+    The same call resumes a killed one.
+
+    Args:
+        config: A YAML file, a mapping or a `ScoreConfig`. `data` accepts objects, as in `train`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The path of the output, and counts.
+
+    Raises:
+        ModelError: The model is not a reward model.
+        RaylmError: As for `generate`.
+
+    Example:
+        result = raylm.score({"model": "runs/reward", "data": "completions.jsonl", "output": "scores.jsonl"})
+        result.to_dataset().show(3)
     """
     from raylm.config.score import ScoreConfig
     from raylm.data.sources.copies import copy_for_results
@@ -57,11 +90,28 @@ def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overr
         return run_scoring(copied)
 
 
+@shows_log
 def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides: Overrides = ()) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
-    config: a YAML file, a mapping or an EvaluateConfig. `data` accepts objects, as in `train`. The same call resumes a
-    killed one, and reuses results. Raises RaylmError.
+    The same call resumes a killed one, and reuses results.
+
+    Args:
+        config: A YAML file, a mapping or an `EvaluateConfig`. `data` accepts objects, as in `train`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The metrics of each task, the verdicts, and a table of all rows.
+
+    Raises:
+        ConfigError: A setting or task is unknown or invalid.
+        DataError: The data cannot be read, or no row can be scored.
+        ModelError: A model cannot be loaded.
+        ServingError: A server does not respond.
+
+    Example:
+        result = raylm.evaluate({"model": "runs/mine", "against": "HuggingFaceTB/SmolLM2-135M-Instruct"})
+        print(result.results[0].verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.sources.copies import copy_for_results
@@ -77,9 +127,21 @@ def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides:
 
 
 def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> EvaluationResult:
-    """Compares the results of two models, without loading them. old, new: folders that `evaluate` has written.
+    """Compares the results of two models, without loading them.
 
-    Raises RaylmError.
+    Args:
+        old: Folder that `evaluate` has written for one model.
+        new: The folder of the other model. The report is written into it.
+        metrics: Names of metrics. Default: those that fit each task.
+
+    Returns:
+        As for `evaluate`.
+
+    Raises:
+        DataError: A folder has no results, or the models have no task in common.
+
+    Example:
+        print(raylm.compare("runs/evals/base", "runs/evals/mine"))
     """
     from raylm.config.migration import FORMER_NAMES, describe_renaming
     from raylm.errors import ConfigError
@@ -94,10 +156,25 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     return compare_folders({names[0]: Path(old), names[1]: Path(new)}, metrics)
 
 
+@shows_log
 def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overrides = ()) -> JudgeResult:
     """Lets a language model judge which of two models gives better completions (docs/evaluation.md).
 
-    config: a YAML file, a mapping or a JudgeConfig. The same call resumes a killed one. Raises RaylmError.
+    The same call resumes a killed one.
+
+    Args:
+        config: A YAML file, a mapping or a `JudgeConfig`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The numbers of wins, ties and losses, and the verdict.
+
+    Raises:
+        DataError: The two files do not have completions for the same prompts.
+        ServingError: The judge does not respond.
+
+    Example:
+        print(raylm.judge({"old": "old.jsonl", "new": "new.jsonl", "model": "gpt-4.1-mini"}).verdict)
     """
     from raylm.config.evaluation import JudgeConfig
     from raylm.config.load import load_config

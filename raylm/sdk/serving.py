@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.display import shows_log
+
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.serving import ServeConfig
@@ -16,13 +18,29 @@ if TYPE_CHECKING:
     from raylm.serving.verify import Verification
 
 
+@shows_log
 def serve(
     model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()
 ) -> AbstractContextManager[Endpoint]:
-    """Serves a model with an OpenAI-compatible API: `with raylm.serve(model) as endpoint:`. `endpoint.url` is its URL.
+    """Serves a model with an OpenAI-compatible API until the end of a `with` block (docs/serving.md).
 
-    model: a model folder or hub id, a YAML file with a ServeConfig, a mapping or a ServeConfig. The server stops at the
-    end of the block. Raises RaylmError.
+    Args:
+        model: A run directory, model folder or hub id. Or the whole configuration: a YAML file, a mapping or a
+            `ServeConfig`.
+        overrides: Settings of the server, as in `train`.
+
+    Returns:
+        A context manager that yields the endpoint when it responds.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid.
+        ModelError: The model cannot be loaded.
+        ServingError: The server cannot start, for example because its port is in use.
+
+    Example:
+        with raylm.serve("runs/mine", {"port": 8080}) as endpoint:
+            client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused")
+            print(client.models.list())
     """
     from raylm.config.serving import load_serve_config
 
@@ -32,11 +50,23 @@ def serve(
     return run_server(resolved)
 
 
+@shows_log
 def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> Deployment:
     """Deploys a model on a running cluster, where it stays. Replaces a deployed version without losing requests.
 
-    model: see `serve`. Returns when the new version responds. Raises RaylmError; the previous version then keeps
-    running.
+    Args:
+        model: As for `serve`.
+        overrides: Settings of the server, as in `train`.
+
+    Returns:
+        The application, when the new version responds.
+
+    Raises:
+        ClusterError: There is no running cluster.
+        RaylmError: As for `serve`. The previous version then keeps running.
+
+    Example:
+        print(raylm.deploy("/shared/runs/mine", {"cluster_address": "auto"}).url)
     """
     from raylm.config.serving import load_serve_config
 
@@ -47,11 +77,21 @@ def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overr
 
 
 def verify(url: str, model: str | Path, api_key: str | None = None) -> Verification:
-    """Says whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
+    """Checks whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
 
-    url: URL of a server of raylm or vLLM, also with `#NAME` for one of its models. model: run directory, or folder of
-    an exported model or adapter. The `verdict` of the result is `yes`, `no` or `cannot tell`, and only
-    the first result is true. Raises RaylmError if the server does not respond, refuses the key or has no model NAME.
+    Args:
+        url: URL of a server of raylm or vLLM, also with `#NAME` for one of its models.
+        model: Run directory, or folder of an exported model or adapter.
+        api_key: The key of the server, if it needs one.
+
+    Returns:
+        The verdict: `yes`, `no` or `cannot tell`. The result is true only for `yes`.
+
+    Raises:
+        ServingError: The server does not respond, refuses the key or has no model NAME.
+
+    Example:
+        assert raylm.verify("http://127.0.0.1:8000", "runs/mine")
     """
     from raylm.serving.verify import verify_server
 
@@ -61,8 +101,18 @@ def verify(url: str, model: str | Path, api_key: str | None = None) -> Verificat
 def delete_records(folder: str | Path, key: str) -> DeletedRecords:
     """Deletes the recorded chats and feedback of one API key, as `raylm data delete` does (docs/feedback.md).
 
-    folder: `record` of a server, which can keep running. key: name of the key. Raises DataError if the folder has no
-    records of the key, or cannot be rewritten.
+    Args:
+        folder: `record` of a server, which can keep running.
+        key: Name of the API key.
+
+    Returns:
+        The numbers of deleted records.
+
+    Raises:
+        DataError: The folder has no records of the key, or cannot be rewritten.
+
+    Example:
+        print(raylm.delete_records("traffic", "alice").num_requests)
     """
     from raylm.data.sources.records import delete_records as delete_from_files
 

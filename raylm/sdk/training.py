@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.display import shows_log
+
 if TYPE_CHECKING:
     from types import ModuleType
 
@@ -16,12 +18,13 @@ if TYPE_CHECKING:
     from raylm.runs.reports.explain import ExplainedRow
     from raylm.training.callbacks import Callback
     from raylm.training.export import ExportResult
-    from raylm.training.planning.estimate import Plan
+    from raylm.training.planning.plan import Plan
     from raylm.training.replay import Replay
     from raylm.training.run import TrainResult
     from raylm.tuning.results import SweepResult
 
 
+@shows_log
 def train(
     config: str | Path | Mapping[str, Any] | TrainConfig,
     overrides: Overrides = (),
@@ -30,13 +33,31 @@ def train(
 ) -> TrainResult:
     """Fine-tunes a model: SFT, preference optimization, RLHF or distillation, as `objective.name` selects.
 
-    config: a YAML file, a mapping or a TrainConfig. overrides: settings by dotted key, such as
-    `["training.max_steps=10"]`. callbacks: objects that run your code around training steps (docs/training.md); each
-    worker gets a pickled copy. Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local
-    Ray. Workers are always other processes. Raises RaylmError.
+    Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local Ray. Workers are always other
+    processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a data frame, an
+    Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
 
-    In a mapping, `data.train` and `data.eval` also accept objects: a `ray.data.Dataset`, a `datasets.Dataset`, a data
-    frame, an Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
+    Args:
+        config: A YAML file, a mapping or a `TrainConfig`.
+        overrides: Settings that replace those of `config`, by dotted key: a mapping, or `["key=value"]` as on the
+            command line.
+        callbacks: Objects that run your code around training steps (docs/training.md). Each worker gets a copy.
+
+    Returns:
+        The paths of the run and its model, and its metrics.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid, or excludes another one.
+        DataError: A dataset cannot be read, or too many rows cannot be used.
+        ModelError: The model cannot be loaded, or does not fit the settings.
+        RunDirError: `run.dir` cannot be written, or belongs to another run.
+        CheckpointError: The checkpoint to resume from is damaged, or belongs to other settings.
+        ClusterError: The cluster cannot be reached, or lacks resources.
+        TrainingError: The run cannot continue, for example because the loss is not finite.
+
+    Example:
+        result = raylm.train("run.yaml", {"data.train": frame, "training.max_steps": 100})
+        print(result.export_dir, result.metrics["train/loss"])
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.objects import load_with_objects
@@ -47,6 +68,7 @@ def train(
     return run_with_objects(loaded, callbacks)
 
 
+@shows_log
 def plan(
     config: str | Path | Mapping[str, Any] | TrainConfig,
     overrides: Overrides = (),
@@ -58,8 +80,23 @@ def plan(
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
 
     Makes the same checks as `train`, and accepts the same objects. The run directory may already have results.
-    tokens_per_second: measured speed of all ranks. utilization: MFU to assume if there is no measured speed.
-    memory_gib: memory of each rank. Raises RaylmError.
+
+    Args:
+        config: A YAML file, a mapping or a `TrainConfig`.
+        overrides: Settings that replace those of `config`, as in `train`.
+        tokens_per_second: Measured throughput of all ranks.
+        utilization: MFU to assume if there is no measured throughput, from 0 to 1.
+        memory_gib: Memory of each rank. Default: that of this machine.
+
+    Returns:
+        The estimates.
+
+    Raises:
+        RaylmError: A check of `train` has failed.
+
+    Example:
+        plan = raylm.plan("run.yaml", memory_gib=24)
+        print(plan.steps, plan.fits)
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.copies import copy_temporarily, count_needed_rows
@@ -83,6 +120,7 @@ def plan(
         )
 
 
+@shows_log
 def sweep(
     config: str | Path | Mapping[str, Any] | SweepConfig | None = None,
     overrides: Overrides = (),
@@ -92,9 +130,24 @@ def sweep(
 ) -> SweepResult:
     """Searches for the best hyperparameters with Ray Tune: trains a model for each trial and keeps the best one.
 
-    config: a YAML file, a mapping or a SweepConfig. resume: folder of a sweep to continue, instead of a configuration;
-    overrides may change its budget. retry_failed: also continues failed trials. Datasets in `base` and `set` can be
-    objects, as in `train`. Raises RaylmError.
+    Args:
+        config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
+        overrides: Settings that replace those of `config`. With `resume`, they may change the budget.
+        resume: Folder of a sweep to continue, instead of `config`.
+        retry_failed: With `resume`, also continues failed trials.
+
+    Returns:
+        The best trial, and a table of all trials. A failed trial raises no error: `states` counts it.
+
+    Raises:
+        ConfigError: A setting of the sweep or of its trials is invalid.
+        RunDirError: `dir` cannot be written, or belongs to another sweep.
+        ClusterError: The cluster cannot be reached, or has no room for a trial.
+
+    Example:
+        space = {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}}
+        result = raylm.sweep({"base": "run.yaml", "space": space, "budget.trials": 8})
+        print(result.settings, result.trials_dataframe)
     """
     from raylm.config.sweep import SweepConfig
     from raylm.data.sources.objects import load_with_objects
@@ -118,11 +171,24 @@ def sweep(
         return run_sweep(copied, source)
 
 
+@shows_log
 def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> ExportResult:
     """Exports the model of a checkpoint. It replaces the model that the run has exported before.
 
-    step: a number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run. dtype:
-    replaces `export.dtype` of the run. The run may still be training. Raises RaylmError.
+    Args:
+        run_dir: The run directory. The run may still be training.
+        step: A number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run.
+        dtype: Replaces `export.dtype` of the run.
+
+    Returns:
+        The step and the folders that were written.
+
+    Raises:
+        RunDirError: The folder is not a run directory.
+        CheckpointError: The run has no checkpoint of this step.
+
+    Example:
+        print(raylm.export("runs/mine", "best").export_dir)
     """
     from raylm.runs.checkpoints.layout import find_checkpoint
     from raylm.runs.run_dir import RunDir, check_run_format
@@ -139,32 +205,75 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
 def explain(
     run_dir: str | Path, *, step: int | None = None, row: str | None = None, count: int = 10
 ) -> list[ExplainedRow]:
-    """Returns the rows that a run has trained on in a step, the steps in which it has trained a row, or, without both,
-    the rows that have raised its loss most (docs/troubleshooting.md).
+    """Shows the rows that a run has trained on, with their losses (docs/troubleshooting.md).
 
-    row: such as `data.jsonl:57`. count: maximum number, except for the steps of a row. Raises RaylmError.
+    Without `step` and `row`, selects the rows that have raised the loss most.
+
+    Args:
+        run_dir: The run directory.
+        step: Selects the rows of this step.
+        row: Selects the steps in which this row was trained, such as `data.jsonl:57`.
+        count: Maximum number of rows. It does not limit the steps of `row`.
+
+    Returns:
+        Each selected row in each of its selected steps.
+
+    Raises:
+        RaylmError: The run has no such step or row, or its data have changed.
+
+    Example:
+        for row in raylm.explain("runs/mine", step=40):
+            print(row.row, row.loss, row.text)
     """
     from raylm.runs.reports.explain import explain_run
 
     return explain_run(Path(run_dir).expanduser(), step=step, row=row, count=count)
 
 
+@shows_log
 def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
     """Repeats a step of a run from the nearest checkpoint before it, and compares it with the metrics of the run.
 
-    overrides: settings to change, such as `cluster.num_workers=1`. Writes nothing into the run directory. Raises
-    RaylmError.
+    Writes nothing into the run directory.
+
+    Args:
+        run_dir: The run directory.
+        step: The step to repeat, from 1.
+        overrides: Settings to change, such as `cluster.num_workers=1`.
+
+    Returns:
+        The metrics of both steps, and what has changed since the run.
+
+    Raises:
+        RaylmError: The run has no such step, or the step cannot be repeated.
+
+    Example:
+        print(raylm.replay("runs/mine", 40).is_same)
     """
     from raylm.training.replay import replay as replay_step
 
     return replay_step(Path(run_dir).expanduser(), step, overrides)
 
 
+@shows_log
 def connect(address: str | None = None, num_cpus: int | None = None) -> AbstractContextManager[ModuleType]:
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 
-    Connects to `address`, RAY_ADDRESS or the cluster of this job, else starts a local Ray. num_cpus: logical CPUs of a
-    local Ray. Default: those of the machine, and one for the data.
+    Args:
+        address: `HOST:PORT` of a cluster, or `auto`. Default: RAY_ADDRESS or the cluster of this job, else a local Ray
+            is started.
+        num_cpus: Logical CPUs of a local Ray. Default: those of the machine, and one for the data.
+
+    Returns:
+        A context manager that yields the module `ray`.
+
+    Raises:
+        ClusterError: The cluster cannot be reached.
+
+    Example:
+        with raylm.connect():
+            result = raylm.train("run.yaml")
+            raylm.evaluate({"model": result.run_dir})
     """
     import os
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.display import shows_log
+
 if TYPE_CHECKING:
     from raylm.config.draft import DistillDraftConfig
     from raylm.config.load import Overrides
@@ -17,61 +19,129 @@ if TYPE_CHECKING:
     from raylm.weights.vocabulary.extend import VocabularyResult
 
 
+@shows_log
 def merge_adapter(
     adapter: str | Path, output: str | Path, *, base: str | None = None, dtype: str = "auto"
 ) -> MergeResult:
     """Merges an adapter into its base model and writes the result to a folder.
 
-    base: the base model. Default: the model that the adapter names. If the adapter was trained with new tokens that the
-    base lacks, they are added. dtype: as `export.dtype`. Raises RaylmError.
+    If the adapter was trained with new tokens that the base lacks, they are added.
+
+    Args:
+        adapter: Folder of a PEFT adapter.
+        output: Folder for the merged model.
+        base: The base model. Default: the model that the adapter names.
+        dtype: As `export.dtype`.
+
+    Returns:
+        The folder, and how much of the adapter's change it keeps.
+
+    Raises:
+        RaylmError: The adapter does not fit the base, or `output` cannot be written.
+
+    Example:
+        raylm.merge_adapter("runs/mine/adapter", "merged")
     """
     from raylm.weights.merge import run_merge
 
     return run_merge(Path(adapter), Path(output), base, dtype)
 
 
+@shows_log
 def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/serving.md).
 
-    model: run directory, folder or hub id. type: fp8, int8 or int4. data: dataset for the calibration of int4. Default:
-    the rollouts or the training data of the run. The loss is measured on the evaluation data of the run, or else on
-    `data`. Raises RaylmError, and then leaves no folder.
+    The loss is measured on the evaluation data of the run, or else on `data`.
+
+    Args:
+        model: Run directory, folder or hub id.
+        output: Folder for the quantized model.
+        type: `fp8`, `int8` or `int4`.
+        data: Dataset for the calibration of int4. Default: the rollouts or the training data of the run.
+
+    Returns:
+        The folder, its size, and the loss before and after.
+
+    Raises:
+        RaylmError: The model cannot be quantized, or `output` cannot be written. No folder is left.
+
+    Example:
+        result = raylm.quantize("runs/mine", "mine-int8", "int8")
+        print(result.loss_before, result.loss_after)
     """
     from raylm.weights.quantization.quantize import run_quantization
 
     return run_quantization(str(model), Path(output).expanduser().resolve(), type, data)
 
 
+@shows_log
 def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> GgufResult:
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
 
-    model: run directory, folder or hub id. type: f32, f16, bf16, q8_0 or q4_0; auto is bf16, or the type of an export
-    whose change bf16 would lose. Raises RaylmError.
+    Args:
+        model: Run directory, folder or hub id.
+        file: The file to write.
+        type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the type of an export whose change bf16 would
+            lose.
+
+    Returns:
+        The file, its type and its size.
+
+    Raises:
+        RaylmError: The architecture is not supported, or the file cannot be written.
+
+    Example:
+        raylm.export_gguf("runs/mine", "mine.gguf", "q8_0")
     """
     from raylm.weights.gguf_export import run_gguf_export
 
     return run_gguf_export(str(model), Path(file).expanduser(), type)
 
 
+@shows_log
 def push_to_hub(model: str | Path, repository: str) -> str:
-    """Uploads a model to the Hugging Face hub and returns its URL.
+    """Uploads a model to the Hugging Face hub.
 
     A new repository is private. In an existing one, a new commit replaces the weights.
 
-    model: run directory or folder. repository: such as `my-org/my-model`. Raises RaylmError.
+    Args:
+        model: Run directory or folder.
+        repository: Its name, such as `my-org/my-model`.
+
+    Returns:
+        The URL of the model.
+
+    Raises:
+        RaylmError: There is no such model, or the hub refuses the upload.
+
+    Example:
+        print(raylm.push_to_hub("runs/mine", "my-org/my-model"))
     """
     from raylm.weights.hub import upload_model
 
     return upload_model(str(model), repository)
 
 
+@shows_log
 def extend_vocabulary(
     config: str | Path | Mapping[str, Any] | VocabularyConfig, overrides: Overrides = ()
 ) -> VocabularyResult:
-    """Adds tokens to a tokenizer and to its model, and writes both to a folder. Learns tokens from a corpus if asked
-    to.
+    """Adds tokens to a tokenizer and to its model, and writes both to a folder (docs/vocabulary.md).
 
-    config: a YAML file, a mapping or a VocabularyConfig. `corpus` accepts objects, as in `train`. Raises RaylmError.
+    The tokens are listed in the configuration, or learned from a corpus.
+
+    Args:
+        config: A YAML file, a mapping or a `VocabularyConfig`. `corpus` accepts objects, as in `train`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The folder, and the numbers of new tokens.
+
+    Raises:
+        RaylmError: The corpus or the model cannot be read, or `output` cannot be written.
+
+    Example:
+        raylm.extend_vocabulary({"model": "openai-community/gpt2", "tokens": ["raylm"], "output": "extended"})
     """
     from raylm.config.vocabulary import VocabularyConfig
     from raylm.data.sources.copies import copy_temporarily
@@ -85,12 +155,25 @@ def extend_vocabulary(
         return run_extension(copied)
 
 
+@shows_log
 def distill_draft(
     config: str | Path | Mapping[str, Any] | DistillDraftConfig, overrides: Overrides = ()
 ) -> DistillResult:
     """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
 
-    config: a YAML file, a mapping or a DistillDraftConfig. `data` accepts objects, as in `train`. Raises RaylmError.
+    Args:
+        config: A YAML file, a mapping or a `DistillDraftConfig`. `data` accepts objects, as in `train`.
+        overrides: Settings that replace those of `config`, as in `train`.
+
+    Returns:
+        The folder of the draft, its acceptance rate and the speed-up.
+
+    Raises:
+        RaylmError: As for `generate` and `train`.
+
+    Example:
+        result = raylm.distill_draft({"model": "runs/mine", "data": "prompts.jsonl", "output": "draft"})
+        print(result.speed_up)
     """
     from raylm.config.draft import DistillDraftConfig
     from raylm.data.sources.copies import copy_for_results

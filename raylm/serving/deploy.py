@@ -26,6 +26,7 @@ from raylm.serving.status import APP_NAME, describe_loading, find_application, h
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 from raylm.utils.ray_internals import read_started_cluster_address
 
@@ -37,8 +38,12 @@ _LOCK_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
-    """The deployed application."""
+class Deployment(ReadableResult):
+    """The deployed application.
+
+    Example:
+        print(raylm.deploy("/shared/runs/mine").revision)
+    """
 
     url: str
     """`http://HOST:PORT`; OpenAI clients use `url + "/v1"`."""

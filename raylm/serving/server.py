@@ -19,6 +19,7 @@ from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
 from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, is_ready, run_application
 from raylm.utils.cluster import connect_to_ray, is_local
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -27,8 +28,14 @@ _POLL_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
-    """A running server."""
+class Endpoint(ReadableResult):
+    """A running server.
+
+    Example:
+        with raylm.serve("runs/mine") as endpoint:
+            print(endpoint.example)
+            endpoint.wait()
+    """
 
     url: str
     """`http://HOST:PORT`, or https with TLS; OpenAI clients use `url + "/v1"`. In a browser, it is a chat page."""

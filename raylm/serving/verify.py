@@ -18,6 +18,7 @@ from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
 from raylm.serving.client import connect_to_server
+from raylm.utils.display import ReadableResult
 from raylm.utils.urls import hide_secrets
 
 _RETRIES = 4
@@ -27,8 +28,13 @@ _LOGIT_STEP = 2.0**-13
 
 
 @dataclass(frozen=True, slots=True)
-class Verification:
-    """The result of `raylm.verify`. It is true only if the verdict is `yes`."""
+class Verification(ReadableResult):
+    """The result of `raylm.verify`. It is true only if the verdict is `yes`.
+
+    Example:
+        verification = raylm.verify("http://127.0.0.1:8000", "runs/mine")
+        assert verification, verification.text
+    """
 
     verdict: Verdict
     """`yes`, `no` or `cannot tell`."""

@@ -47,6 +47,7 @@ from raylm.training.callbacks.ema import read_trained_weight, restore_averages, 
 from raylm.training.fingerprint import check_checkpoint
 from raylm.training.job import WorkerJob
 from raylm.training.strategies.base import Strategy
+from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -76,8 +77,12 @@ def prepare_export_tokenizer(
 
 
 @dataclass(frozen=True, slots=True)
-class ExportResult:
-    """The result of `raylm.export`."""
+class ExportResult(ReadableResult):
+    """The result of `raylm.export`.
+
+    Example:
+        print(raylm.export("runs/mine", 100).export_dir)
+    """
 
     step: int
     """Step of the exported checkpoint."""

@@ -27,6 +27,7 @@ from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_workers
 from raylm.training.start import start_run
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
@@ -39,8 +40,13 @@ _COMPARED = ("train/loss", "train/grad_norm", "train/learning_rate", "train/toke
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
-    """The result of `raylm.replay`: a repeated step."""
+class Replay(ReadableResult):
+    """The result of `raylm.replay`: a repeated step.
+
+    Example:
+        replay = raylm.replay("runs/mine", 40)
+        print(replay.is_same, replay.changes)
+    """
 
     step: int
     start: int

@@ -14,7 +14,14 @@ from raylm.models.export.probe import read_probe
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import stop_on_signals
-from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_events, read_latest_metrics, read_metrics
+from raylm.runs.metrics import (
+    METRICS_FILE,
+    EventsWriter,
+    read_events,
+    read_latest_metrics,
+    read_metrics,
+    read_metrics_dataframe,
+)
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import SUMMARY_FILE, RunDir
 from raylm.runs.trackers.uploader import send_metrics
@@ -22,9 +29,13 @@ from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.start import StartedRun, start_run
+from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import join_url
+from raylm.utils.formatting import format_labeled
 
 if TYPE_CHECKING:
+    import pandas as pd
+
     from raylm.training.callbacks import Callback
 
 _SHARED_FOLDER_DELAY_S = 90.0
@@ -32,8 +43,13 @@ _SHARED_FOLDER_DELAY_S = 90.0
 
 
 @dataclass(frozen=True, slots=True)
-class TrainResult:
-    """The result of `raylm.train`."""
+class TrainResult(ReadableResult):
+    """The result of `raylm.train`.
+
+    Example:
+        result = raylm.train("run.yaml")
+        result.metrics_dataframe.plot(x="step", y="train/loss")
+    """
 
     run_dir: str
     """The run directory."""
@@ -57,6 +73,33 @@ class TrainResult:
     """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
     kept_ratio: float | None = None
     """Fraction of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
+
+    @property
+    def metrics_dataframe(self) -> "pd.DataFrame":
+        """One row for each logged step, read from the run directory. The columns are `step`, `time` (Unix time) and the
+        metrics. A metric is NaN in steps in which it was not measured."""
+        return read_metrics_dataframe(Path(self.run_dir))
+
+    def __str__(self) -> str:
+        rows = []
+        if self.stopped:
+            rows.append(("stopped", f"after step {self.steps}: {self.stopped}. Continue with training.resume=auto."))
+        labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
+        if "train/reward" in self.metrics:  # the loss of a policy gradient says nothing
+            labels = {"reward": "train/reward", "evaluation": "eval/reward"}
+        rows += [(label, f"{self.metrics[key]:.4g}") for label, key in labels.items() if key in self.metrics]
+        if rejected := self.data["rejected"]:
+            reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
+            rows.append(
+                ("rejected rows", f"{sum(rejected.values())} ({reasons}), listed in {self.run_dir}/rejected.jsonl")
+            )
+        rows += [("run directory", self.run_dir), ("report", self.report)]
+        if self.export_dir:
+            best = "" if self.exported_step == self.steps else f" of {self.steps}: the best one (checkpoint.metric)"
+            rows += [("exported step", f"{self.exported_step}{best}"), ("model", self.export_dir)]
+        elif self.adapter_dir:
+            rows.append(("adapter", self.adapter_dir))
+        return format_labeled(rows)
 
 
 def run_training(

@@ -42,6 +42,7 @@ from raylm.training.run import write_end_event
 from raylm.training.session_settings import load_session_config
 from raylm.training.start import StartedRun, start_run
 from raylm.utils.cluster import get_results, start_actor
+from raylm.utils.display import shows_log
 from raylm.utils.formatting import join_names
 from raylm.utils.imports import pickle_for_workers
 
@@ -115,12 +116,13 @@ class Session:
     names the last saved state.
 
     Example:
-        with raylm.Session(model, {"training.method": "lora"}) as session:
+        with raylm.Session("HuggingFaceTB/SmolLM2-135M-Instruct", {"training.method": "lora"}) as session:
             result = session.forward_backward(rows)
             session.optimizer_step(learning_rate=1e-4)
             session.save()
     """
 
+    @shows_log
     def __init__(self, model: str | Path, settings: Mapping[str, Any] | None = None) -> None:
         """Starts the workers, and returns when they have loaded the model.
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
 from raylm.errors import CheckpointError
@@ -19,7 +19,13 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
+from raylm.utils.formatting import format_labeled
+from raylm.utils.urls import hide_secrets
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +35,7 @@ RESULTS_FILE = "results.csv"
 
 
 @dataclass(frozen=True, slots=True)
-class SweepResult:
+class SweepResult(ReadableResult):
     """Results of a sweep. The fields about the best trial are None or empty if no trial reported a finite value.
 
     metric: name of the metric by which trials are compared.
@@ -43,6 +49,10 @@ class SweepResult:
     results: path of results.csv.
     interrupted: whether a signal stopped the sweep.
     seconds: wall time of this attempt.
+
+    Example:
+        result = raylm.sweep("sweep.yaml")
+        print(result.settings, result.trials_dataframe)
     """
 
     sweep_dir: str
@@ -58,6 +68,27 @@ class SweepResult:
     results: str
     interrupted: bool
     seconds: float
+
+    @property
+    def trials_dataframe(self) -> "pd.DataFrame":
+        """One row for each trial, the best first, read from results.csv (docs/sweeps.md)."""
+        import pandas as pd
+
+        # By default, pandas would read a value such as `None` as missing, and round the last digit of a number.
+        return pd.read_csv(self.results, keep_default_na=False, na_values=[""], float_precision="round_trip")
+
+    def __str__(self) -> str:
+        states = ", ".join(f"{count} {state}" for state, count in self.states.items())
+        rows = [("sweep", self.sweep_dir), ("trials", states), ("results", self.results)]
+        if self.best is not None:
+            rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
+            rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
+            rows.append(("train it again", f"raylm train {self.best_config}"))
+        if self.export_dir:
+            rows.append(("serve it", f"raylm serve {self.export_dir}"))
+        if self.interrupted:
+            rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
+        return format_labeled(rows)
 
 
 @dataclass(frozen=True, slots=True)

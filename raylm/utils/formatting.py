@@ -52,3 +52,8 @@ def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
     """Returns the rows of a table as lines of text with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def format_labeled(rows: Sequence[tuple[str, str]]) -> str:
+    """Returns a line for each label and its text, as in the summaries that commands print."""
+    return "\n".join(f"{label:<16}{text}" for label, text in rows)

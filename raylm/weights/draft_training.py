@@ -32,6 +32,7 @@ from raylm.models.rope import get_max_positions
 from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.display import ReadableResult
 from raylm.utils.locks import lock_file
 from raylm.weights.draft_model import check_separable_layers, keep_layers, select_evenly
 
@@ -49,13 +50,16 @@ _NUM_TIMED = 4
 
 
 @dataclass(frozen=True, slots=True)
-class DistillResult:
+class DistillResult(ReadableResult):
     """The draft, and measurements on rows that it was not trained on.
 
     layers: indices of the target's blocks in the draft.
     rows: number of training rows.
     speed_up: tokens per second with the draft divided by those without it, for one request at a time.
     same_completions: fraction of rows with the same completion in both cases.
+
+    Example:
+        print(raylm.distill_draft("draft.yaml").serve)
     """
 
     output: str

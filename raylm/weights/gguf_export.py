@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.models.export.probe import read_probe
+from raylm.utils.display import ReadableResult
 from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder
 
@@ -12,11 +13,14 @@ _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
 
 
 @dataclass(frozen=True, slots=True)
-class GgufResult:
+class GgufResult(ReadableResult):
     """A GGUF file.
 
     kept_ratio: fraction of the training's change that its weights keep; 1 is all of it, and 0 is the base model. None
         if it is unknown, as for a model that raylm has not exported.
+
+    Example:
+        print(raylm.export_gguf("runs/mine", "mine.gguf").num_bytes)
     """
 
     file: str

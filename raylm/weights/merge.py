@@ -22,6 +22,7 @@ from raylm.models.load import load_model_config
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
+from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -31,12 +32,15 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class MergeResult:
+class MergeResult(ReadableResult):
     """The merged model.
 
     logit_difference: largest difference between the logits of the written files and those of base model and adapter.
     dtype: bf16, fp16 or fp32.
     kept_ratio: fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
+
+    Example:
+        print(raylm.merge_adapter("runs/mine/adapter", "merged").kept_ratio)
     """
 
     output: str

@@ -72,6 +72,8 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
     )
     assert result.difference is not None
     assert result.difference.value == pytest.approx((len(result.gained) - len(result.lost)) / 150)
+    accuracies = whole.rows_dataframe.groupby("model")["correct"].mean().to_dict()
+    assert accuracies == pytest.approx({name: score.value for name, score in result.scores.items()})
     folders = [whole.folders[name] for name in ("tiny-llama", "other-llama")]
     assert main(["evaluate", "--compare", *folders]) == 0
     headings, row, _ = capsys.readouterr().out.splitlines()

@@ -150,6 +150,8 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     written = output.stat().st_mtime_ns
     again = raylm.generate(config)
     assert (again.prompts, again.resumed, output.stat().st_mtime_ns) == (total, total, written)
+    keys = {key for line in lines for key in line}
+    assert again.to_dataset().take_all() == [dict.fromkeys(keys) | line for line in lines]
     (tmp_path / "data" / "e.csv").write_text("id,question\nq1,no\n")
     with pytest.raises(RunDirError, match=r"e\.csv has changed in the input"):
         raylm.generate(config)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import MetricsWriter, read_metrics
+from raylm.runs.metrics import MetricsWriter, read_metrics, read_metrics_dataframe
 from raylm.runs.progress import show_phases, show_progress, watch_run
 from tests.terminal import Terminal, check_log_stands_above
 
@@ -140,3 +140,15 @@ def test_a_resumed_run_writes_each_step_once(tmp_path: Path) -> None:
     writer.write(3, {"train/loss": 30.0})
     writer.close()
     assert [(line["step"], line["train/loss"]) for line in read_metrics(tmp_path)] == [(1, 1.0), (2, 2.0), (3, 30.0)]
+
+
+def test_the_table_has_one_row_for_each_logged_step(tmp_path: Path) -> None:
+    assert list(read_metrics_dataframe(tmp_path).columns) == ["step", "time"]
+    writer = MetricsWriter(tmp_path, start_step=0)
+    writer.write(0, {"eval/loss": 4.0})
+    writer.write(2, {"train/loss": 3.0})
+    writer.write(2, {"eval/loss": 2.5})
+    writer.write(4, {"train/loss": 2.0})
+    writer.close()
+    table = read_metrics_dataframe(tmp_path).drop(columns="time").fillna(-1)
+    assert table.to_dict("list") == {"step": [0, 2, 4], "eval/loss": [4.0, 2.5, -1], "train/loss": [-1, 3.0, 2.0]}

@@ -45,6 +45,17 @@ def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tupl
     assert rows[-1]["optimizer.learning_rate"] is None
 
 
+def test_the_table_of_trials_has_the_exact_values(sweep: tuple[TrialConfigs, SweepState]) -> None:
+    trial_configs, state = sweep
+    state.trials[4].settings["optimizer.learning_rate"] = 0.00011000000000000002
+    state.trials[6].reason = "None"
+    table = finish_sweep(trial_configs, state, interrupted=False, started=0.0).trials_dataframe
+    assert table["trial"].tolist() == [5, 4, 3, 2, 1, 0, 6]
+    assert table["optimizer.learning_rate"][1] == 0.00011000000000000002
+    assert table["value"].isna().tolist() == [False] * 6 + [True]
+    assert table["reason"][6] == "None"
+
+
 @pytest.mark.parametrize("run", [{}, {"dir": "mine"}, {"dir": "mine", "storage_path": "s3://bucket/runs"}])
 def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_the_base(
     run: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, Literal
 import msgspec
 
 from raylm.errors import DataError
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 from raylm.utils.locks import lock_file
 
@@ -86,8 +87,12 @@ class FeedbackRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @dataclass(frozen=True, slots=True)
-class DeletedRecords:
-    """Numbers of the lines that `delete_records` has deleted."""
+class DeletedRecords(ReadableResult):
+    """Numbers of the lines that `delete_records` has deleted.
+
+    Example:
+        print(raylm.delete_records("traffic", "alice").num_feedback)
+    """
 
     num_requests: int
     num_feedback: int

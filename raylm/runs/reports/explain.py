@@ -48,7 +48,12 @@ _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
 
 @dataclass(frozen=True, slots=True)
 class ExplainedRow:
-    """A row in a step of a run, or one of its rollouts in online training."""
+    """A row in a step of a run, or one of its rollouts in online training.
+
+    Example:
+        worst = raylm.explain("runs/mine")[0]
+        print(worst.row, worst.text)
+    """
 
     step: int
     """The step, from 1."""

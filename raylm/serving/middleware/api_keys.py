@@ -102,7 +102,7 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
         if isinstance(name, str) and name.isprintable():
             where += f" ({name})"
         try:
-            key = _KeyEntry.model_validate(entry).to_api_key()
+            key = ApiKeyEntry.model_validate(entry).to_api_key()
         except ValidationError as error:
             raise ServingError(f"api_key_file {file}", f"{where} {_describe_first_error(error)}.", _REMEDY) from None
         for earlier_number, earlier in enumerate(keys, start=1):
@@ -124,15 +124,21 @@ def hash_key(key: str) -> bytes:
     return hashlib.sha256(key.encode()).digest()
 
 
-class _KeyEntry(BaseConfig):
+class ApiKeyEntry(BaseConfig):
     """One entry of the YAML list."""
 
     name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")
+    """Name of the key in logs, metrics and records."""
     key: Annotated[str, Field(min_length=1)] | None = None
+    """The key that the client sends."""
     sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
+    """SHA-256 digest of the key, in place of `key`."""
     requests_per_minute: Positive | None = None
+    """Replaces `limits.requests_per_minute` for this key."""
     tokens_per_minute: Positive | None = None
+    """Replaces `limits.tokens_per_minute` for this key."""
     record: bool = False
+    """Whether a server with `record` records the chats of this key."""
 
     @model_validator(mode="after")
     def check_key_or_digest(self) -> Self:
@@ -154,7 +160,7 @@ def _describe_first_error(error: ValidationError) -> str:
     if details["type"] == "value_error":
         return str(details["ctx"]["error"])
     if details["type"] == "extra_forbidden":
-        return f"has an unknown field. Choose one of {', '.join(_KeyEntry.model_fields)}"
+        return f"has an unknown field. Choose one of {', '.join(ApiKeyEntry.model_fields)}"
     message = f"{details['msg'][0].lower()}{details['msg'][1:]}"
     return f"{details['loc'][0]}: {message}" if details["loc"] else f"is not a mapping: {message}"
 

@@ -25,6 +25,14 @@ class Callback:
 
     `run.strategy.sum_over_ranks` and forward passes with sharded weights are collectives, so all ranks must call them.
     An exception ends the run.
+
+    Example:
+        class StopAtLowLoss(raylm.Callback):
+            def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
+                if result.loss < 0.1:
+                    run.stop("the loss is below 0.1")
+
+        raylm.train("run.yaml", callbacks=[StopAtLowLoss()])
     """
 
     def check(self, config: TrainConfig) -> None:

@@ -4,7 +4,6 @@ It needs neither Ray nor the weights, and makes every check that a run makes bef
 """
 
 import math
-from dataclasses import dataclass
 
 import psutil
 import torch
@@ -16,8 +15,9 @@ from raylm.errors import ConfigError
 from raylm.models.nf4 import count_original_elements
 from raylm.training.checks import check_device
 from raylm.training.planning.checkpointing import MemoryLimits, choose_checkpointing
-from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
+from raylm.training.planning.memory import estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
+from raylm.training.planning.plan import Plan
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
@@ -25,65 +25,6 @@ PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
 ASSUMED_GPU_FLOPS = 312e12
 """Peak FLOP/s of an A100 in bf16, for plans that are made for GPUs on a machine without one."""
-
-
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """Size, time and memory of a run.
-
-    data_source: how the number of rows was determined (data/estimate.py).
-    rejected: unusable rows by reason, among the rows that were read.
-    sequences: number of training sequences before packing.
-    packed_sequences_per_step: number of packed sequences in a global batch.
-    gradient_checkpointing: its value, with `auto` resolved. checkpointing: the same as text, with the reason.
-    flops: floating-point operations of all matrix products (models/flops.py).
-    seconds: duration at `tokens_per_second`.
-    limit_bytes: memory for the tensors of a rank.
-    memory: memory of a rank for each strategy.
-    node_bytes: maximum host memory that the workers of a node like this machine need.
-    node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
-    """
-
-    model: str
-    method: str
-    strategy: str
-    workers: int
-    device: str
-    precision: str
-    parameters: int
-    trainable_parameters: int
-    data_source: str
-    rejected: dict[str, int]
-    sequences: int
-    steps_per_epoch: tuple[int, ...]
-    steps: int
-    tokens: int
-    packed_sequences_per_step: int
-    tokens_per_step: int
-    loss_token_ratio: float
-    flops_per_token: float
-    flops: float
-    tokens_per_second: float
-    rate_source: str
-    seconds: float
-    gradient_checkpointing: bool | int | str
-    checkpointing: str
-    limit_bytes: int
-    limit_source: str
-    memory: tuple[Memory, ...]
-    node_workers: int
-    node_bytes: int
-    node_limit_bytes: int
-
-    @property
-    def chosen(self) -> Memory:
-        """Memory of the configured strategy."""
-        return next(memory for memory in self.memory if memory.chosen)
-
-    @property
-    def fits(self) -> bool:
-        """Whether the configured strategy fits into the memory of a rank and of a node."""
-        return self.chosen.fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
 
 
 def plan_training(

@@ -44,6 +44,7 @@ from raylm.models.quantized_layers import dequantize_weight, find_quantized_laye
 from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.urls import hide_secrets
 from raylm.weights.quantization.calibration import (
@@ -80,13 +81,16 @@ QuantizeLayer = Callable[[str], QuantizedWeight]
 
 
 @dataclass(frozen=True, slots=True)
-class QuantizeResult:
+class QuantizeResult(ReadableResult):
     """A quantized model.
 
     loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None.
     loss_note: the rows of these losses, or the reason why there are none.
     kept_ratio: fraction of the training's change that the folder keeps; 1 is all of it, and 0 is the base model. None
         if it is unknown, as for a model that raylm has not exported.
+
+    Example:
+        print(raylm.quantize("runs/mine", "mine-int4").loss_after)
     """
 
     folder: str

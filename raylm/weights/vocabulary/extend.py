@@ -18,6 +18,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
 from raylm.models.weight_files import check_conversion
+from raylm.utils.display import ReadableResult
 from raylm.weights.vocabulary.corpus import iterate_texts
 from raylm.weights.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
 
@@ -27,12 +28,15 @@ _NOTICES = ("LICENSE*", "LICENCE*", "NOTICE*", "COPYING*", "USE_POLICY*")
 
 
 @dataclass(frozen=True, slots=True)
-class VocabularyResult:
+class VocabularyResult(ReadableResult):
     """The extended model.
 
     tokens: number of tokens from the configuration.
     pieces: number of tokens learned from the corpus.
     vocab_size_before, vocab_size: vocabulary size of the embedding before and after.
+
+    Example:
+        print(raylm.extend_vocabulary("vocabulary.yaml").first_new_id)
     """
 
     output: str

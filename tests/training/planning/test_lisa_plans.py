@@ -6,7 +6,7 @@ import pytest
 from transformers import LlamaConfig
 
 import raylm
-from raylm.training.planning.estimate import Plan
+from raylm.training.planning.plan import Plan
 from tests.tiny import build_tokenizer
 
 ROOT = Path(__file__).parents[3]

@@ -27,7 +27,7 @@ from raylm.training.checks import check_run
 from raylm.training.planning.estimate import PROCESS_BYTES, Plan
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
-from raylm.training.planning.report import _format_parts, _format_totals, format_plan
+from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests import in_driver

@@ -1,15 +1,82 @@
-"""Formats a plan as the text that `raylm plan` prints."""
+"""The result of `raylm plan`, and the text that the command prints."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 
-from raylm.training.planning.estimate import Plan
 from raylm.training.planning.memory import Memory
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_gib
 
 _TOTALS = ("peak", "host")
 _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communication", "loading", "exporting")
 """Fields of Memory. A table with all of them for each strategy would be 190 characters wide."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan(ReadableResult):
+    """Size, time and memory of a run.
+
+    data_source: how the number of rows was determined (data/estimate.py).
+    rejected: unusable rows by reason, among the rows that were read.
+    sequences: number of training sequences before packing.
+    packed_sequences_per_step: number of packed sequences in a global batch.
+    gradient_checkpointing: its value, with `auto` resolved. checkpointing: the same as text, with the reason.
+    flops: floating-point operations of all matrix products (models/flops.py).
+    seconds: duration at `tokens_per_second`.
+    limit_bytes: memory for the tensors of a rank.
+    memory: memory of a rank for each strategy.
+    node_bytes: maximum host memory that the workers of a node like this machine need.
+    node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
+
+    Example:
+        plan = raylm.plan("run.yaml", memory_gib=80)
+        print(plan.steps, plan.seconds, plan.fits)
+    """
+
+    model: str
+    method: str
+    strategy: str
+    workers: int
+    device: str
+    precision: str
+    parameters: int
+    trainable_parameters: int
+    data_source: str
+    rejected: dict[str, int]
+    sequences: int
+    steps_per_epoch: tuple[int, ...]
+    steps: int
+    tokens: int
+    packed_sequences_per_step: int
+    tokens_per_step: int
+    loss_token_ratio: float
+    flops_per_token: float
+    flops: float
+    tokens_per_second: float
+    rate_source: str
+    seconds: float
+    gradient_checkpointing: bool | int | str
+    checkpointing: str
+    limit_bytes: int
+    limit_source: str
+    memory: tuple[Memory, ...]
+    node_workers: int
+    node_bytes: int
+    node_limit_bytes: int
+
+    @property
+    def chosen(self) -> Memory:
+        """Memory of the configured strategy."""
+        return next(memory for memory in self.memory if memory.chosen)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the configured strategy fits into the memory of a rank and of a node."""
+        return self.chosen.fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
+
+    def __str__(self) -> str:
+        return "\n".join(format_plan(self))
 
 
 def format_plan(plan: Plan) -> list[str]:

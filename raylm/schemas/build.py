@@ -1,0 +1,130 @@
+"""Builds the JSON Schemas in this folder from the configuration classes. tests/schemas/test_build.py writes the files.
+
+pydantic's own schema describes a validated configuration. A file can also have short forms and dotted keys, and can
+omit settings that the command line provides. The schemas do not check rules between settings.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from pydantic import BaseModel
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+from pydantic_core import core_schema
+
+from raylm.config.data import wrap_in_list, wrap_path_in_section
+from raylm.config.evaluation import TaskFile
+from raylm.config.limits import LimitsConfig
+from raylm.config.load import find_section
+from raylm.config.reference import COMMAND_CONFIGS
+from raylm.config.search_space import list_alternatives
+from raylm.config.serving import ServeArgs
+from raylm.config.sweep import wrap_name_in_section
+from raylm.config.train import TrainConfig
+from raylm.data.templates.presets import PRESETS, Preset
+from raylm.serving.middleware.api_keys import ApiKeyEntry
+
+_DIALECT = "https://json-schema.org/draft/2020-12/schema"
+_TEXT = {"type": "string"}
+_NONE = {"const": "none"}
+_SUGGESTED = {"const": "suggested"}
+
+
+def build_schemas() -> dict[str, JsonSchemaValue]:
+    """Returns the schema of each kind of YAML file."""
+    schemas = {command.split()[0]: _build_config_schema(kind) for command, kind in COMMAND_CONFIGS.items()}
+    _add_training_settings(schemas["sweep"], schemas["train"])
+    schemas["tasks"] = _build_config_schema(TaskFile)
+    schemas["template"] = _build_template_schema()
+    schemas["api-keys"] = {"type": "array", "items": ApiKeyEntry.model_json_schema(schema_generator=_FileSchema)}
+    schemas["ray-serve"] = _build_ray_serve_schema()
+    return {kind: {"$schema": _DIALECT, **schema} for kind, schema in schemas.items()}
+
+
+def _accept_one_dimension(dimensions: JsonSchemaValue) -> list[JsonSchemaValue]:
+    dimension = {"anyOf": [dimensions["items"], _SUGGESTED]}
+    return [dimension, {**dimensions, "items": dimension}]
+
+
+_SHORT_FORMS: dict[Callable[..., Any], Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
+    wrap_in_list: lambda items: [items["items"], items],
+    wrap_path_in_section: lambda section: [_TEXT, section],
+    wrap_name_in_section: lambda section: [{"$ref": f"{section['$ref']}/properties/name"}, section],
+    list_alternatives: _accept_one_dimension,
+    LimitsConfig.read_none: lambda limit: [limit, _NONE],
+    ServeArgs.read_no_limits: lambda limits: [limits, _NONE],
+}
+"""Validator that accepts a short form -> function from the schema of the long form to the schemas of all forms."""
+
+
+class _FileSchema(GenerateJsonSchema):
+    """Adds short forms to pydantic's schema, and omits what an editor should not show or check."""
+
+    def function_before_schema(self, schema: core_schema.BeforeValidatorFunctionSchema) -> JsonSchemaValue:
+        long_form = super().function_before_schema(schema)
+        list_forms = _SHORT_FORMS.get(schema["function"]["function"])
+        return {"anyOf": list_forms(long_form)} if list_forms else long_form
+
+    def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
+        """The format `date-time` would require a time and a time zone."""
+        return dict(_TEXT)
+
+    def field_title_should_be_set(self, schema: object) -> bool:
+        return False
+
+
+def _build_config_schema(config_class: type[BaseModel]) -> JsonSchemaValue:
+    """Returns the schema of a file that `load_config` reads."""
+    schema = config_class.model_json_schema(schema_generator=_FileSchema)
+    schema["description"] = schema["description"].partition("\n\n")[0]  # without the example in Python
+    _add_dotted_keys(schema, config_class, schema.get("$defs", {}))
+    return schema
+
+
+def _add_dotted_keys(schema: JsonSchemaValue, section: type[BaseModel], definitions: JsonSchemaValue) -> None:
+    """Lets a section and its inner sections have dotted keys, and omit any key."""
+    schema.pop("required", None)
+    for name in section.model_fields:
+        if inner_section := find_section(section, name):
+            inner_schema = definitions[inner_section.__name__]
+            _add_dotted_keys(inner_schema, inner_section, definitions)
+            for key in inner_schema["properties"]:
+                schema["properties"][f"{name}.{key}"] = {"$ref": f"#/$defs/{inner_section.__name__}/properties/{key}"}
+
+
+def _add_training_settings(sweep: JsonSchemaValue, train: JsonSchemaValue) -> None:
+    """Describes `base`, `set` and `space` of a sweep, which have the keys of a training."""
+    settings = sweep["properties"]
+    settings["base"]["anyOf"] = [_TEXT, {"$ref": "train.json"}]
+    settings["set"]["properties"] = {key: {"$ref": f"train.json#/properties/{key}"} for key in train["properties"]}
+    sweep["$defs"]["Values"] = settings["space"].pop("additionalProperties")
+    values = {"$ref": "#/$defs/Values"}
+    nested_values = {"anyOf": [values, {"$ref": "#/$defs/Section"}]}
+    sweep["$defs"]["Section"] = {"type": "object", "additionalProperties": nested_values}
+    sections = set(_iter_sections(train))
+    settings["space"]["properties"] = {key: nested_values if key in sections else values for key in train["properties"]}
+    # A longer key is inside a mapping, such as optimizer.kwargs.momentum.
+    inner_key = r"^[^.]+\.[^.]+\."
+    settings["space"] |= {"patternProperties": {inner_key: values}, "additionalProperties": False}
+    settings["set"] |= {"patternProperties": {inner_key: {}}, "additionalProperties": False}
+
+
+def _iter_sections(train: JsonSchemaValue) -> Iterator[str]:
+    return (key for key in train["properties"] if find_section(TrainConfig, key))
+
+
+def _build_template_schema() -> JsonSchemaValue:
+    schema = _build_config_schema(Preset)
+    schema["properties"]["base"] = {"enum": list(PRESETS), "description": "Preset that supplies the other parts."}
+    schema["properties"]["prompt"] = {**_TEXT, "description": "`user` and `header` in one line, with {input_text}."}
+    return schema
+
+
+def _build_ray_serve_schema() -> JsonSchemaValue:
+    """Returns the schema of a file for `serve deploy`. It checks only the `args` of raylm's applications."""
+    args = ServeArgs.model_json_schema(schema_generator=_FileSchema)
+    definitions = args.pop("$defs")
+    application = {
+        "if": {"properties": {"import_path": {"const": "raylm.serving:build_app"}}},
+        "then": {"properties": {"args": args}},
+    }
+    return {"properties": {"applications": {"type": "array", "items": application}}, "$defs": definitions}

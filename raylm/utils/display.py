@@ -1,0 +1,81 @@
+"""Shows raylm's log and results to users of the Python API: in scripts, Ray jobs and notebooks."""
+
+import dataclasses
+import functools
+import logging
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, ParamSpec, TypeVar
+
+from raylm.utils.formatting import align_columns
+
+Arguments = ParamSpec("Arguments")
+ResultT = TypeVar("ResultT")
+
+
+class ReadableResult:
+    """Base class of the dataclasses that the Python API returns. `print` and notebooks show one field in each line."""
+
+    __slots__ = ()
+    __dataclass_fields__: ClassVar[dict[str, dataclasses.Field[Any]]]
+
+    def __str__(self) -> str:
+        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        rows = [(name, f"{value:.4g}" if isinstance(value, float) else str(value)) for name, value in values.items()]
+        return "\n".join(align_columns(rows))
+
+    def _repr_mimebundle_(self, **options: object) -> dict[str, str]:
+        """Returns what IPython shows for the value of a cell."""
+        return {"text/plain": str(self)}
+
+
+def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, ResultT]:
+    """Makes a function of the Python API print raylm's log, unless the program has configured logging.
+
+    Python's default prints only warnings, so a run of hours would be silent. This is not done on import, because
+    workers also import raylm, and their driver already shows their messages.
+    """
+
+    @functools.wraps(function)
+    def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
+        logger = logging.getLogger("raylm")
+        if not logger.hasHandlers():
+            logger.addHandler(_DefaultHandler())
+            logger.setLevel(logger.level or logging.INFO)
+        return function(*arguments, **options)
+
+    return call
+
+
+class _DefaultHandler(logging.Handler):
+    """Prints log lines until the program adds a handler of its own."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if logging.root.handlers or logging.getLogger("raylm").handlers != [self]:
+            return
+        is_information = record.levelno < logging.WARNING
+        stream = sys.stdout if is_information and is_notebook() else sys.stderr  # notebooks show stderr in red
+        stream.write(f"{self.format(record)}\n")
+        stream.flush()
+
+
+def is_notebook() -> bool:
+    """Returns whether this process is the kernel of a notebook, as in Jupyter, VS Code and Colab."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
+
+
+def draw_in_notebook() -> Callable[[Sequence[str], bool], None]:
+    """Adds an output to the current cell. Returns a function that replaces its lines, also from another thread."""
+    from IPython.display import display
+
+    output = display({"text/plain": ""}, raw=True, display_id=True)
+    shown: Sequence[str] = ()
+
+    def show(lines: Sequence[str], is_last: bool) -> None:
+        nonlocal shown
+        if lines != shown:
+            output.update({"text/plain": "\n".join(lines)}, raw=True)
+            shown = lines
+
+    return show

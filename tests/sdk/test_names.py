@@ -1,0 +1,83 @@
+"""The public names of `raylm`: what is exported, its documentation, and what a type checker sees."""
+
+import ast
+import inspect
+import os
+import re
+import subprocess
+import sys
+import textwrap
+import typing
+from pathlib import Path
+
+import pytest
+
+import raylm
+from raylm.config.base import BaseConfig
+from raylm.config.load import find_section_class
+from raylm.config.reference import COMMAND_CONFIGS
+from raylm.utils.display import ReadableResult
+
+ROOT = Path(__file__).parents[2]
+NAMES = [name for name in raylm.__all__ if name != "__version__"]
+FUNCTIONS = [name for name in NAMES if name.islower()]
+
+
+def read_example(name: str) -> str:
+    return textwrap.dedent((inspect.getdoc(getattr(raylm, name)) or "").partition("\nExample:\n")[2])
+
+
+def list_sections(config_class: type[BaseConfig]) -> set[type[BaseConfig]]:
+    """Returns a configuration class and all that it contains."""
+    sections = filter(None, (find_section_class(field.annotation) for field in config_class.model_fields.values()))
+    return {config_class}.union(*map(list_sections, sections))
+
+
+def test_type_checkers_see_the_names_that_exist() -> None:
+    imports = [node for node in ast.walk(ast.parse(inspect.getsource(raylm))) if isinstance(node, ast.ImportFrom)]
+    modules = {alias.name: node.module for node in imports for alias in node.names}
+    assert {name: modules.get(name) for name in NAMES} == {name: getattr(raylm, name).__module__ for name in NAMES}
+    assert dir(raylm) == sorted(raylm.__all__)
+
+
+def test_all_configurations_and_results_are_exported() -> None:
+    sections = {section.__name__ for kind in COMMAND_CONFIGS.values() for section in list_sections(kind)}
+    results = (getattr(raylm, name).__annotations__["return"] for name in FUNCTIONS)
+    result_names = {name for result in results for name in re.findall(r"\b[A-Z]\w+", result)}
+    assert (sections | result_names) - set(NAMES) == {"AbstractContextManager", "ModuleType"}
+
+
+@pytest.mark.parametrize("name", FUNCTIONS)
+def test_a_function_documents_arguments_result_errors_and_an_example(name: str) -> None:
+    function = getattr(raylm, name)
+    sections = dict(re.findall(r"^(\w+):\n((?: .*\n?|\n)+)", inspect.getdoc(function) or "", re.MULTILINE))
+    assert list(sections) == ["Args", "Returns", "Raises", "Example"]
+    assert re.findall(r"^    (\w+):", sections["Args"], re.MULTILINE) == list(inspect.signature(function).parameters)
+    assert set(re.findall(r"^    (\w+):", sections["Raises"], re.MULTILINE)) <= set(NAMES)
+    assert f"raylm.{name}(" in sections["Example"]
+
+
+def test_results_have_examples_and_those_of_configurations_run() -> None:
+    results = [name for name in NAMES if name not in FUNCTIONS and issubclass(getattr(raylm, name), ReadableResult)]
+    assert [name for name in (*results, "Callback", "RaylmError", "Session") if not read_example(name)] == []
+    for config_class in COMMAND_CONFIGS.values():
+        variables: dict[str, typing.Any] = {"raylm": raylm}
+        exec(read_example(config_class.__name__), variables)
+        assert isinstance(variables["config"], config_class)
+
+
+@pytest.mark.slow
+def test_mypy_in_another_project_sees_the_types_and_accepts_the_examples(tmp_path: Path) -> None:
+    """mypy uses a package in the path of Python only if it has py.typed."""
+    header = "from typing import Any\nimport openai\nimport raylm\nframe: Any\nrows: Any\n"
+    for name in filter(read_example, NAMES):
+        (tmp_path / f"example_{name}.py").write_text(header + read_example(name))
+    (tmp_path / "program.py").write_text('import raylm\nreveal_type(raylm.train("run.yaml"))\nraylm.trian("run.yaml")')
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        [sys.executable, "-m", "mypy", "."], cwd=tmp_path, env=environment, capture_output=True, text=True
+    )
+    revealed, misspelled, summary = done.stdout.splitlines()
+    assert revealed == 'program.py:2: note: Revealed type is "raylm.training.run.TrainResult"'
+    assert misspelled.startswith('program.py:3: error: Module has no attribute "trian"')
+    assert summary.startswith("Found 1 error")
