@@ -132,7 +132,7 @@ class DimensionConfig(BaseConfig):
         return self.kind in _LOGARITHMIC
 
 
-def list_alternatives(value: object) -> list[Any]:
+def _list_alternatives(value: object) -> list[Any]:
     """Accepts a single dimension in place of a list, and `suggested` in place of a mapping."""
     members = list(value) if isinstance(value, list | tuple) else [value]
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
@@ -144,5 +144,5 @@ def list_alternatives(value: object) -> list[Any]:
     return dimensions
 
 
-Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(list_alternatives)]
+Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_list_alternatives)]
 Space = Annotated[dict[str, Alternatives], BeforeValidator(_flatten_mapping)]

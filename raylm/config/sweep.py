@@ -20,7 +20,7 @@ def _add_default_mode(values: ValueT) -> ValueT | dict[str, Any]:
     return values
 
 
-def wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
+def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
     """Accepts a name in place of a section."""
     return {"name": value} if isinstance(value, str) else value
 
@@ -112,8 +112,8 @@ class SweepConfig(BaseConfig):
     which is less reliable because it is the loss of a single step."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
-    search: Annotated[SearchConfig, BeforeValidator(wrap_name_in_section)] = SearchConfig()
-    scheduler: Annotated[SchedulerConfig, BeforeValidator(wrap_name_in_section)] = SchedulerConfig()
+    search: Annotated[SearchConfig, BeforeValidator(_wrap_name_in_section)] = SearchConfig()
+    scheduler: Annotated[SchedulerConfig, BeforeValidator(_wrap_name_in_section)] = SchedulerConfig()
     budget: BudgetConfig = BudgetConfig()
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"

@@ -4,21 +4,16 @@ pydantic's own schema describes a validated configuration. A file can also have 
 omit settings that the command line provides. The schemas do not check rules between settings.
 """
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
-from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.evaluation import TaskFile
-from raylm.config.limits import LimitsConfig
 from raylm.config.load import find_section
 from raylm.config.reference import COMMAND_CONFIGS
-from raylm.config.search_space import list_alternatives
 from raylm.config.serving import ServeArgs
-from raylm.config.sweep import wrap_name_in_section
 from raylm.config.train import TrainConfig
 from raylm.data.templates.presets import PRESETS, Preset
 from raylm.serving.middleware.api_keys import ApiKeyEntry
@@ -45,15 +40,15 @@ def _accept_one_dimension(dimensions: JsonSchemaValue) -> list[JsonSchemaValue]:
     return [dimension, {**dimensions, "items": dimension}]
 
 
-_SHORT_FORMS: dict[Callable[..., Any], Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
-    wrap_in_list: lambda items: [items["items"], items],
-    wrap_path_in_section: lambda section: [_TEXT, section],
-    wrap_name_in_section: lambda section: [{"$ref": f"{section['$ref']}/properties/name"}, section],
-    list_alternatives: _accept_one_dimension,
-    LimitsConfig.read_none: lambda limit: [limit, _NONE],
-    ServeArgs.read_no_limits: lambda limits: [limits, _NONE],
+_SHORT_FORMS: dict[str, Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
+    "wrap_in_list": lambda items: [items["items"], items],
+    "wrap_path_in_section": lambda section: [_TEXT, section],
+    "_wrap_name_in_section": lambda section: [section["properties"]["name"], section],
+    "_list_alternatives": _accept_one_dimension,
+    "read_none": lambda limit: [limit, _NONE],
+    "read_no_limits": lambda limits: [limits, _NONE],
 }
-"""Validator that accepts a short form -> function from the schema of the long form to the schemas of all forms."""
+"""Name of a validator that accepts a short form -> function from the schema of the long form to those of all forms."""
 
 
 class _FileSchema(GenerateJsonSchema):
@@ -61,8 +56,17 @@ class _FileSchema(GenerateJsonSchema):
 
     def function_before_schema(self, schema: core_schema.BeforeValidatorFunctionSchema) -> JsonSchemaValue:
         long_form = super().function_before_schema(schema)
-        list_forms = _SHORT_FORMS.get(schema["function"]["function"])
-        return {"anyOf": list_forms(long_form)} if list_forms else long_form
+        list_forms = _SHORT_FORMS.get(schema["function"]["function"].__name__)
+        if list_forms is None:
+            return long_form
+        resolved = self.resolve_ref_schema(long_form)
+        return {"anyOf": [long_form if form is resolved else form for form in list_forms(resolved)]}
+
+    def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
+        """An editor would insert all settings of the default of a section."""
+        if isinstance(schema.get("default"), BaseModel):
+            return self.generate_inner(schema["schema"])
+        return super().default_schema(schema)
 
     def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
         """The format `date-time` would require a time and a time zone."""
@@ -100,16 +104,12 @@ def _add_training_settings(sweep: JsonSchemaValue, train: JsonSchemaValue) -> No
     values = {"$ref": "#/$defs/Values"}
     nested_values = {"anyOf": [values, {"$ref": "#/$defs/Section"}]}
     sweep["$defs"]["Section"] = {"type": "object", "additionalProperties": nested_values}
-    sections = set(_iter_sections(train))
+    sections = {key for key in train["properties"] if find_section(TrainConfig, key)}
     settings["space"]["properties"] = {key: nested_values if key in sections else values for key in train["properties"]}
     # A longer key is inside a mapping, such as optimizer.kwargs.momentum.
     inner_key = r"^[^.]+\.[^.]+\."
     settings["space"] |= {"patternProperties": {inner_key: values}, "additionalProperties": False}
     settings["set"] |= {"patternProperties": {inner_key: {}}, "additionalProperties": False}
-
-
-def _iter_sections(train: JsonSchemaValue) -> Iterator[str]:
-    return (key for key in train["properties"] if find_section(TrainConfig, key))
 
 
 def _build_template_schema() -> JsonSchemaValue:

@@ -74,8 +74,8 @@ class SweepResult(ReadableResult):
         """One row for each trial, the best first, read from results.csv (docs/sweeps.md)."""
         import pandas as pd
 
-        # By default, pandas would read a value such as `None` as missing, and round the last digit of a number.
-        return pd.read_csv(self.results, keep_default_na=False, na_values=[""], float_precision="round_trip")
+        # By default, pandas would read a value such as `None` as missing.
+        return pd.read_csv(self.results, keep_default_na=False, na_values=[""])
 
     def __str__(self) -> str:
         states = ", ".join(f"{count} {state}" for state, count in self.states.items())
