@@ -96,7 +96,7 @@ def check_vllm(model: str) -> None:
         raise ModelError(
             model,
             "cannot be loaded, because vLLM is not installed.",
-            suggest_extra("gpu") + " On a machine without a GPU, run `make setup` there instead.",
+            suggest_extra("gpu") + " That page also shows the extra `cpu`, for machines without a GPU.",
         )
 
 

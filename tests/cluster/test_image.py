@@ -71,6 +71,13 @@ def test_tools_for_development_are_added_without_changing_a_version(device: str)
     assert versions.items() <= (versions | _lock("dev")).items()
 
 
+def test_flash_attn_is_refused_on_cpus(app: Path) -> None:
+    command = ["make", "--old-file=setup", "flash-attn", "DEVICE=cpu"]
+    done = subprocess.run(command, cwd=app, capture_output=True, text=True)
+    assert done.returncode != 0
+    assert "flash-attn needs an NVIDIA GPU" in done.stdout
+
+
 def test_flash_attn_is_in_no_lock_and_uv_knows_its_metadata() -> None:
     (metadata,) = PYPROJECT["tool"]["uv"]["dependency-metadata"]
     assert f"{metadata['name']}=={metadata['version']}" in EXTRAS["flash-attn"]

@@ -115,7 +115,10 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
     check_attention(name, on_gpu=device.type == "cuda")
     missing = _find_missing_requirement(name, device, traits)
     if missing:
-        raise ModelError(f"model.attention={name}", f"needs {missing}.", "Set model.attention=auto.")
+        remedy = "Set model.attention=auto."
+        if missing == "the package flash-attn":  # not suggest_extra: its command cannot compile this package
+            remedy = "Install the extra `flash-attn` as docs/installation.md shows, or set model.attention=auto."
+        raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
     logger.debug("attention: %s", name)
     if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
         raise_recompile_limit()

@@ -110,7 +110,7 @@ def a_gpu(monkeypatch: pytest.MonkeyPatch) -> torch.device:
 
 def test_the_error_names_a_missing_package(a_gpu: torch.device) -> None:
     """The test environment does not have flash-attn."""
-    with pytest.raises(ModelError, match=r"flash_attention_2: needs the package flash-attn\."):
+    with pytest.raises(ModelError, match=r"flash_attention_2: needs the package flash-attn\. Install the extra"):
         resolve_attention("flash_attention_2", a_gpu)
     assert resolve_attention("auto", a_gpu) == VARLEN
 
