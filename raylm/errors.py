@@ -51,6 +51,10 @@ class RaylmError(Exception):
     def __str__(self) -> str:
         return " ".join(filter(None, (f"{self.where}: {self.problem}", self.remedy)))
 
+    def _render_traceback_(self) -> list[str]:
+        """Returns what IPython shows for the error. As on the command line, raylm's own frames would only hide it."""
+        return [f"{type(self).__name__}: {self}"]
+
 
 class ConfigError(RaylmError):
     """A configuration that cannot be read, or has invalid or contradicting values."""

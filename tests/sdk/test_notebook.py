@@ -25,6 +25,7 @@ def kernel_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def execute(notebook: nbformat.NotebookNode, folder: Path) -> list[nbformat.NotebookNode]:
     """Runs a notebook in a folder, and returns its cells with code."""
     NotebookClient(notebook, resources={"metadata": {"path": str(folder)}}).execute()
+    nbformat.write(notebook, folder / "executed.ipynb")
     return [cell for cell in notebook.cells if cell.cell_type == "code"]
 
 
@@ -34,7 +35,7 @@ def read_output(cell: nbformat.NotebookNode, kind: str) -> str:
 
 
 @pytest.mark.integration
-def test_progress_replaces_one_output(tmp_path: Path) -> None:
+def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -> None:
     code = """
 import threading
 from raylm.runs.progress import show_progress
@@ -52,18 +53,21 @@ with show_progress(get_lines):
     is_shown.wait()
 num_calls
 """
-    (cell,) = execute(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code)]), tmp_path)
+    mistake = nbformat.v4.new_code_cell("import raylm\nraylm.train('no.yaml')", metadata={"tags": ["raises-exception"]})
+    cell, failed = execute(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code), mistake]), tmp_path)
     num_calls = int(read_output(cell, "execute_result"))
     assert num_calls >= 2
     assert read_output(cell, "display_data") == f"call {num_calls}\nsecond line"
     assert read_output(cell, "stream") == ""
+    (line,) = failed.outputs[0].traceback
+    assert line.startswith("ConfigError: no.yaml: there is no such file.")
 
 
 @pytest.mark.slow
-def test_the_example_goes_from_a_data_frame_to_a_served_model(tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_the_example_goes_from_a_data_frame_to_a_served_model(served_model_dir: Path, tmp_path: Path) -> None:
     notebook = nbformat.read(ROOT / "examples/notebook.ipynb", as_version=4)
     (parameters,) = (cell for cell in notebook.cells if "parameters" in cell.metadata.get("tags", ()))
-    parameters.source += f"\nMODEL = {str(tiny_model_dir)!r}\nPORT = {free_port()}"
+    parameters.source += f"\nMODEL = {str(served_model_dir)!r}\nPORT = {free_port()}"
     cells = execute(notebook, tmp_path)
     *_, training, plot, evaluation, table, serving = cells
 
@@ -73,6 +77,6 @@ def test_the_example_goes_from_a_data_frame_to_a_served_model(tiny_model_dir: Pa
     assert f"model           {tmp_path}/runs/notebook/run/export" in summary
     assert "image/png" in plot.outputs[0].data
     assert "better" in read_output(evaluation, "execute_result")
-    assert tiny_model_dir.name in read_output(table, "execute_result")
+    assert served_model_dir.name in read_output(table, "execute_result")
     assert read_output(serving, "execute_result") != "''"
     assert not any(" E " in read_output(cell, "stream") for cell in cells)
