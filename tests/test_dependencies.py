@@ -37,13 +37,16 @@ def _imported() -> dict[str, Path]:
             modules = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             modules += [str(node.module)] if isinstance(node, ast.ImportFrom) else []
             found |= {module.partition(".")[0]: path.relative_to(ROOT) for module in modules}
-    return {name: path for name, path in found.items() if name not in {"raylm", *sys.stdlib_module_names}}
+    available = {"raylm", "IPython", *sys.stdlib_module_names}  # IPython is imported only in a notebook's kernel
+    return {name: path for name, path in found.items() if name not in available}
 
 
 def test_every_import_is_declared_or_guarded_by_an_error_that_names_its_extra() -> None:
     distributions = packages_distributions()
     named = set(re.findall(r'suggest_extra\("([\w-]+)"\)', "".join(SOURCES.values())))
     assert named <= EXTRAS.keys()
+    if "gpu" in named:  # the same message names cpu
+        named.add("cpu")
     faults = []
     for package, path in _imported().items():
         names = {canonicalize_name(name) for name in distributions.get(package, [package])}
