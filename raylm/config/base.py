@@ -2,12 +2,23 @@
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Annotated, Any, TypeVar, get_args, get_origin
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, ValidationInfo, field_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    JsonValue,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    WrapValidator,
+    field_validator,
+)
 
+from raylm.errors import ConfigError
+from raylm.utils.imports import ObjectName, is_object_name, name_object
 from raylm.utils.urls import hide_secrets
 
 ValueT = TypeVar("ValueT")
@@ -43,6 +54,74 @@ def _expand_variables(path: str) -> str:
 
 Location = Annotated[str, AfterValidator(_expand_variables)]
 """A path, a URL or a model, with environment variables such as `$SCRATCH/runs`."""
+
+
+def is_code_object(value: object) -> bool:
+    """Returns whether a value is a function, a class, a callable object or a callback, and not its name."""
+    return callable(value) or hasattr(value, "after_step")
+
+
+def name_objects(value: Any) -> Any:
+    """Returns a value with an ObjectName in place of each object with code. Raises ValueError if one cannot be sent to
+    other processes."""
+    try:
+        return map_values(value, lambda item: name_object(item) if is_code_object(item) else item)
+    except ConfigError as error:
+        raise ValueError(f"{error.problem} {error.remedy}".rstrip(".")) from None
+
+
+def _accept_object(value: object, validate_text: ValidatorFunctionWrapHandler) -> str:
+    if is_code_object(value):
+        return name_objects(value)
+    if isinstance(value, str) and is_object_name(value):
+        return value  # pydantic would turn an ObjectName into a str, without its object
+    return validate_text(value)
+
+
+ACCEPT_OBJECT = WrapValidator(_accept_object)
+"""Lets a setting that names code, as `file.py:name`, also accept the object itself (utils/imports.py)."""
+CodeLocation = Annotated[Location, ACCEPT_OBJECT]
+"""A Location that can name a function or a class, or be one."""
+
+
+def map_values(value: Any, change: Callable[[Any], Any]) -> Any:
+    """Returns a copy of a section, mapping or list in which `change` has replaced each single value, at any depth."""
+    if type(value) in (list, tuple):
+        return type(value)(map_values(item, change) for item in value)
+    if type(value) is dict:
+        return {key: map_values(item, change) for key, item in value.items()}
+    if isinstance(value, BaseConfig):
+        fields = {name: map_values(getattr(value, name), change) for name in value.model_fields_set}
+        return value.model_copy(update=fields)
+    return change(value)
+
+
+def map_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Returns the result of `map_values` for a change of the strings."""
+    return map_values(value, lambda item: change(item) if isinstance(item, str) else item)
+
+
+def list_object_names(value: object) -> list[str]:
+    """Returns the names of the objects in a section, mapping or list: ObjectNames, and texts that come from files."""
+    values: list[object] = []
+    map_values(value, values.append)
+    return [item for item in values if isinstance(item, str) and is_object_name(item)]
+
+
+def detach_objects(value: ValueT) -> ValueT:
+    """Returns settings with only the names of their objects, for a library that writes its arguments to disk."""
+    return map_texts(value, str)
+
+
+def attach_objects(value: ValueT, source: object) -> ValueT:
+    """Returns settings in which the names of objects carry the objects that `source` has under the same names."""
+    objects = {str(name): name for name in list_object_names(source) if isinstance(name, ObjectName)}
+    return map_texts(value, lambda text: objects.get(text, text))
+
+
+def convert_path(value: ValueT) -> ValueT | str:
+    """Returns a `pathlib.Path` or another os.PathLike as text, which every setting accepts in its place."""
+    return os.fsdecode(value) if isinstance(value, os.PathLike) else value
 
 
 class BaseConfig(BaseModel):
@@ -84,12 +163,13 @@ def accepts(types: set[type], value: JsonValue) -> bool:
 
 
 def read_scalars(value: Any, types: set[type]) -> Any:
-    """Returns a value with numbers and booleans if a field with these types accepts them, else with their text."""
+    """Returns a value with numbers and booleans if a field with these types accepts them, else with their text.
+    Paths become text too."""
     if isinstance(value, list | tuple):
         return [read_scalars(item, types) for item in value]
     if isinstance(value, dict) and BaseConfig not in types:
         return {str(key): read_scalars(item, types) for key, item in value.items()}
-    scalar = value.value if isinstance(value, PlainScalar) else value
+    scalar = value.value if isinstance(value, PlainScalar) else convert_path(value)
     return scalar if accepts(types, scalar) else PlainScalar(value)
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT, convert_path
 
 LAZY_TYPES = ("ray.data.Dataset", "datasets.IterableDataset")
 """Classes of objects whose rows are computed when they are read."""
@@ -27,12 +27,12 @@ _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
     """Accepts a single item in place of a list."""
-    return [value] if isinstance(value, str | dict) else value
+    return [value] if isinstance(value, str | dict) or callable(value) else value
 
 
-def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, str]:
-    """Accepts a path in place of a section."""
-    return {"path": value} if isinstance(value, str) else value
+def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
+    """Accepts a path, or the function of a reward, in place of a section."""
+    return {"path": value} if isinstance(value, str) or callable(value) else value
 
 
 class SourceConfig(BaseConfig):
@@ -111,7 +111,7 @@ def is_data_object(value: object) -> bool:
 
 def _is_source(mapping: Mapping[str, object]) -> bool:
     """Returns whether a mapping has the settings of a dataset, perhaps with mistakes, and is not a row."""
-    path = mapping.get("path")
+    path = convert_path(mapping.get("path"))
     if is_data_object(path) or (isinstance(path, str) and (_DATASET_PATH.search(path) or os.path.isdir(path))):
         return True
     return all(get_close_matches(str(key), EvalSourceConfig.model_fields, cutoff=0.75) for key in mapping)
@@ -120,7 +120,7 @@ def _is_source(mapping: Mapping[str, object]) -> bool:
 def _refuse_objects(value: ValueT) -> ValueT:
     """Raises ValueError for an object among datasets. pydantic would take the columns of a data frame for paths."""
     sources = value if isinstance(value, list | tuple) else [value]
-    paths = [source.get("path") for source in sources if isinstance(source, Mapping)]
+    paths = [convert_path(source.get("path")) for source in sources if isinstance(source, Mapping)]
     has_paths = any(isinstance(path, str) for path in paths)  # then, other keys are mistakes
     for candidate in (*sources, *paths) if has_paths else (value, *sources, *paths):
         if is_data_object(candidate):

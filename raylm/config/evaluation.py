@@ -104,7 +104,7 @@ class EvaluateConfig(BaseConfig):
     """Number of rows of each dataset for which the model also generates a short completion, for the report."""
     rewards: RewardSources = ()
     """Reward functions, as `file.py:name`, or reward models. The model then generates completions for the rows of
-    `data`, and the metric is their mean reward instead of the loss."""
+    `data`, and the metric is their mean reward instead of the loss. In Python, also the functions themselves."""
     max_tokens: int = Field(256, ge=1)
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None

@@ -1,6 +1,7 @@
 """Loads YAML files, dotted overrides and SDK mappings into configuration sections."""
 
 import difflib
+import os
 import re
 import typing
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, flatten
+from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, convert_path, flatten, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import (
     FORMER_NAMES,
@@ -43,8 +44,8 @@ def load_config(
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
     tree: dict[str, Any] = {}
-    if isinstance(source, str | Path):
-        where = str(source)
+    if isinstance(source, str | os.PathLike):
+        where = os.fspath(source)
         _merge(tree, read_yaml(Path(source)), config_class)
         _refuse_older_run(Path(source), tree)
     else:
@@ -191,7 +192,7 @@ def _merge(
         name, dot, inner_key = str(key).partition(".")
         section_class = find_section(config_class, name) if config_class else None
         if not dot and not (section_class and isinstance(value, Mapping | BaseModel)):
-            tree[name] = value
+            tree[name] = map_values(value, convert_path)  # DeepSpeed's JSON is read before the validation
             continue
         inner = tree.get(name)
         if dot and inner is not None and not isinstance(inner, Mapping):

@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, CodeLocation, Location
 
 SUPERVISED = "supervised"
 PAIRS = "pairs"
@@ -208,9 +208,10 @@ class ObjectiveConfig(BaseConfig):
     loss on the best completion of each prompt. `online_dpo`: DPO on the best and the worst completion. `distill` and
     `online_distill`: the model learns the distribution of a larger one, on the completions of the dataset or on its own
     (docs/distillation.md)."""
-    function: Location | None = None
+    function: CodeLocation | None = None
     """`sft`: your own loss, as `file.py:name`: a function of the log-probabilities of the trained tokens that returns
-    the loss of each (docs/training.md). Evaluations still measure the next-token loss."""
+    the loss of each (docs/training.md). Evaluations still measure the next-token loss. In Python, also the function
+    itself."""
     teacher: Location | None = None
     """`distill` and `online_distill`: the model to learn from: hub id, folder or run directory. Each token of the model
     must have the same id in it. Policy gradients: the reference model of the KL term, in place of the initial

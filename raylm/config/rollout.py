@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import ACCEPT_OBJECT, BaseConfig, CodeLocation, Location
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.errors import ConfigError
@@ -25,8 +25,9 @@ _RESERVED_ENGINE_ARGS = {
 class RewardConfig(BaseConfig):
     """A source of rewards."""
 
-    path: Location = Field(min_length=1)
-    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder."""
+    path: CodeLocation = Field(min_length=1)
+    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder. In
+    Python, also the function itself."""
     weight: float = 1.0
     """Factor of its rewards in the sum over all sources."""
     num_gpus: float = Field(0.0, ge=0)
@@ -67,15 +68,16 @@ class RolloutConfig(BaseConfig):
     rejected."""
     temperature: float = Field(1.0, gt=0)
     """Sampling temperature."""
-    environment: Location | tuple[Location, ...] | None = None
+    environment: CodeLocation | tuple[CodeLocation, ...] | None = None
     """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, a list of functions that
-    the model can call, or the URL of an OpenEnv server (`ws://…`)."""
+    the model can call, or the URL of an OpenEnv server (`ws://…`). In Python, also the class or the functions
+    themselves."""
     action_field: str | None = None
     """With an OpenEnv server: the field of an action that gets the completion. By default, the server's schema
     decides."""
-    agent: str | None = None
+    agent: Annotated[str, ACCEPT_OBJECT] | None = None
     """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
-    the URL in OPENAI_BASE_URL."""
+    the URL in OPENAI_BASE_URL. In Python, also the function itself."""
     max_turns: int = Field(8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(60.0, gt=0)

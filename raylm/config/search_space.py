@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, ValueT
+from raylm.config.base import BaseConfig, ValueT, name_objects
 from raylm.config.load import find_section
 from raylm.config.train import TrainConfig
 
@@ -28,7 +28,7 @@ def _check_list(value: ValueT) -> ValueT:
 
 Range = Annotated[tuple[float, float], BeforeValidator(_check_range)]
 IntegerRange = Annotated[tuple[int, int], BeforeValidator(_check_range)]
-Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_check_list)]
+Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_check_list), AfterValidator(name_objects)]
 
 
 def flatten_overrides(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -49,7 +49,7 @@ def _flatten_mapping(value: ValueT) -> ValueT | dict[str, Any]:
     return flatten_overrides(value) if isinstance(value, dict) else value
 
 
-DottedSettings = Annotated[dict[str, Any], BeforeValidator(_flatten_mapping)]
+DottedSettings = Annotated[dict[str, Any], BeforeValidator(_flatten_mapping), AfterValidator(name_objects)]
 
 
 class DimensionConfig(BaseConfig):

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import ACCEPT_OBJECT, BaseConfig, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
@@ -77,9 +77,9 @@ class ModelArgs(BaseConfig):
     record: AbsoluteLocation | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""
-    record_filter: AbsoluteLocation | None = None
+    record_filter: Annotated[AbsoluteLocation, ACCEPT_OBJECT] | None = None
     """Your own function, as `file.py:name`. It gets a copy of each record before it is written, and returns it with
-    other values, or None to drop it."""
+    other values, or None to drop it. In Python, also the function itself."""
     share_prefix_cache: bool = False
     """Let all API keys use one prefix cache. This saves time if they send the same system prompt, but a key can then
     test whether another has sent a text."""
@@ -200,5 +200,5 @@ def load_serve_config(source: str | Path | Mapping[str, Any] | ServeConfig, over
 
     source: a model, or a source that `load_config` accepts. Raises ConfigError.
     """
-    is_model = isinstance(source, (str, Path)) and not str(source).endswith((".yaml", ".yml"))
-    return load_config(ServeConfig, {"model": str(source)} if is_model else source, overrides)
+    is_model = isinstance(source, str | os.PathLike) and not os.fspath(source).endswith((".yaml", ".yml"))
+    return load_config(ServeConfig, {"model": source} if is_model else source, overrides)

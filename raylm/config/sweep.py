@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT, name_objects
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
 from raylm.config.search_space import DottedSettings, Space
@@ -93,7 +93,7 @@ class ResourcesConfig(BaseConfig):
 class SweepConfig(BaseConfig):
     """Configuration of `raylm sweep`."""
 
-    base: Location | dict[str, Any]
+    base: Location | Annotated[dict[str, Any], AfterValidator(name_objects)]
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""

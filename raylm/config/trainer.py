@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, CodeLocation, Location
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
 
@@ -115,8 +115,9 @@ class TrainerConfig(BaseConfig):
     max_time_s: Annotated[float, Field(gt=0)] | None = None
     """Stop after this many seconds, with a checkpoint and an export. The time starts with the call and includes reading
     the data."""
-    callbacks: tuple[Location, ...] = ()
-    """Your own callback classes: `file.py:Name` or `package.module:Name` (docs/training.md)."""
+    callbacks: tuple[CodeLocation, ...] = ()
+    """Your own callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, also the
+    classes themselves, or their objects."""
 
     @property
     def max_epochs(self) -> int:

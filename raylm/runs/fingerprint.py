@@ -27,6 +27,7 @@ from raylm.models.folder import (
     resolve_commit,
 )
 from raylm.utils.code_files import find_code_files
+from raylm.utils.imports import is_object_name
 from raylm.utils.urls import hide_secrets
 
 UNKNOWN = ""
@@ -53,7 +54,7 @@ class Model:
 @dataclass(frozen=True, slots=True)
 class Code:
     """Functions or classes (`file.py:name`, `package.module:name`), or the words of a command. The user's modules that
-    they import count too."""
+    they import count too. The name of a Python object contains its fingerprint (utils/identity.py)."""
 
     names: Sequence[str]
 
@@ -137,7 +138,7 @@ def _digest_model_files(folder: Path) -> str:
 def _fingerprint_code(names: Sequence[str]) -> str:
     digest = hashlib.sha256()
     for name in names:
-        files = find_code_files(name)
+        files = [] if is_object_name(name) else find_code_files(name)
         digest.update(b"".join(file.read_bytes() for file in files))
         digest.update(str(Path(name).name if files else hide_secrets(name)).encode() + b"\0")
     return digest.hexdigest()[:16]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def merge_adapter(
-    adapter: str | Path, output: str | Path, *, base: str | None = None, dtype: str = "auto"
+    adapter: str | Path, output: str | Path, *, base: str | Path | None = None, dtype: str = "auto"
 ) -> MergeResult:
     """Merges an adapter into its base model and writes the result to a folder.
 
@@ -27,10 +28,12 @@ def merge_adapter(
     """
     from raylm.weights.merge import run_merge
 
-    return run_merge(Path(adapter), Path(output), base, dtype)
+    return run_merge(Path(adapter), Path(output), os.fspath(base) if base else None, dtype)
 
 
-def quantize(model: str | Path, output: str | Path, type: str = "int4", data: str | None = None) -> QuantizeResult:
+def quantize(
+    model: str | Path, output: str | Path, type: str = "int4", data: str | Path | None = None
+) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/serving.md).
 
     model: run directory, folder or hub id. type: fp8, int8 or int4. data: dataset for the calibration of int4. Default:
@@ -39,7 +42,9 @@ def quantize(model: str | Path, output: str | Path, type: str = "int4", data: st
     """
     from raylm.weights.quantization.quantize import run_quantization
 
-    return run_quantization(str(model), Path(output).expanduser().resolve(), type, data)
+    return run_quantization(
+        os.fspath(model), Path(output).expanduser().resolve(), type, os.fspath(data) if data else None
+    )
 
 
 def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> GgufResult:
@@ -50,7 +55,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
     """
     from raylm.weights.gguf_export import run_gguf_export
 
-    return run_gguf_export(str(model), Path(file).expanduser(), type)
+    return run_gguf_export(os.fspath(model), Path(file).expanduser(), type)
 
 
 def push_to_hub(model: str | Path, repository: str) -> str:
@@ -62,7 +67,7 @@ def push_to_hub(model: str | Path, repository: str) -> str:
     """
     from raylm.weights.hub import upload_model
 
-    return upload_model(str(model), repository)
+    return upload_model(os.fspath(model), repository)
 
 
 def extend_vocabulary(

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from raylm.config.base import attach_objects
 from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import ServeConfig
 from raylm.errors import ClusterError, ServingError
@@ -120,7 +121,8 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
         stored = revisions.read_with_running(current)
         if len(stored) < 2:
             raise ServingError("rollback", "there is no previous version.", "Deploy the version that you want.")
-        config = stored[-2].load_config(changes)
+        # A revision has only the name of a filter that is a Python object.
+        config = attach_objects(stored[-2].load_config(changes), running)
         plan = _plan_next_version(config, running, list_explicit_overrides(changes))
         _replace_application(plan, current, begin_phase)
         restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))

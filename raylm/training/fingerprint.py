@@ -11,6 +11,7 @@ from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
+from raylm.config.base import map_texts
 from raylm.config.data import SourceConfig
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
@@ -21,6 +22,7 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.runs.checkpoints.layout import CONTENT, EXPERTS, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
+from raylm.utils.imports import remove_fingerprint
 from raylm.utils.urls import hide_secrets
 
 _DATE = "data.date (in templates)"
@@ -81,6 +83,7 @@ def compute_run_fingerprint(config: TrainConfig, dataset: WindowedDataset, table
 
 def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     """Returns the part of the fingerprint that is known before the data."""
+    config = map_texts(config, remove_fingerprint)  # the code of an object may change, like that of a file
     objective = {
         "name": config.objective.name,
         **{key: value for key, value in asdict(config.objective.settings).items() if key != "teacher"},

@@ -67,7 +67,7 @@ def load_session_config(model: str | Path, settings: Mapping[str, Any]) -> tuple
     name = train_settings.get("objective.name")
     if name in OBJECTIVES and OBJECTIVES[name].row_kind == PROMPTS:  # else the error would ask for rewards
         raise ConfigError(f"objective.name={name}", "cannot be used in a session.", "See docs/sessions.md.")
-    config = load_config(TrainConfig, {"model.path": str(model), **_DEFAULTS}, _drop_unused_settings(train_settings))
+    config = load_config(TrainConfig, {"model.path": model, **_DEFAULTS}, _drop_unused_settings(train_settings))
     objective = config.objective
     training = config.training
     optimizer = config.optimizer

@@ -10,6 +10,7 @@ import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from raylm.config.base import detach_objects
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
 from raylm.runs.attempts import FORMAT
@@ -34,6 +35,7 @@ use either, so the sweep might never end."""
 class TrialPlan:
     """Everything that the process of a trial needs to run it.
 
+    resolved: has only the names of Python objects, because Ray Tune writes each plan to disk as a pickle.
     metric: name of the metric that the trial reports.
     interval: steps between reports; None for a single report at the end.
     reported_step: step of the last report, or 0.
@@ -141,7 +143,7 @@ class SweepController:
             logger.info("trial %d starts: %s", number, format_settings(trial.settings))
             return TrialPlan(
                 number,
-                resolved,
+                replace(resolved, config=detach_objects(config)),
                 self._trial_configs.metric,
                 self._trial_configs.get_report_interval(config),
                 trial.last.step if trial.last else 0,

@@ -11,6 +11,7 @@ from ray.tune.experiment import Trial
 from ray.tune.schedulers import AsyncHyperBandScheduler, FIFOScheduler, TrialScheduler
 from ray.tune.search import Searcher
 
+from raylm.config.base import list_object_names
 from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
@@ -37,9 +38,10 @@ _TUNE_ENVIRONMENT = {
 def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *, concurrency: int) -> None:
     """Runs trials until the controller has no more. data: prepared datasets by `data_key`."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
+    trainable = tune.with_parameters(SweepTrial, data=dict(data), objects=list_object_names(controller.config))
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
-            tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
+            tune.with_resources(trainable, resources),
             tune_config=tune.TuneConfig(
                 search_alg=_PlanSearcher(controller),
                 scheduler=make_scheduler(controller.config.scheduler, controller.config.mode, controller.state),

@@ -18,6 +18,7 @@ from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal
 from raylm.runs.progress import show_progress
 from raylm.tuning.controller import SweepController
+from raylm.tuning.functions import check_functions, has_same_training
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.resources import count_local_cpus, plan_resources
@@ -155,13 +156,15 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     read_journal(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
     resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
+    equivalent = ("base", "set") if has_same_training(original, resumed) else ()
     for name in SweepConfig.model_fields:
-        if name not in (*_MAY_CHANGE, "dir") and getattr(original, name) != getattr(resumed, name):
+        if name not in (*_MAY_CHANGE, *equivalent, "dir") and getattr(original, name) != getattr(resumed, name):
             raise ConfigError(
                 f"{folder}: {name}",
                 "differs from the original configuration of the sweep.",
                 f"Restore it, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}.",
             )
+    check_functions(original, resumed)
     with lock_file(folder / MARKER):
         state = read_journal(folder)
         # Relative paths in the configuration belong to the folder where the sweep was started.

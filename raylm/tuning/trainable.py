@@ -12,14 +12,15 @@ import math
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from ray.tune import Trainable
 
+from raylm.config.base import attach_objects
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
@@ -112,13 +113,18 @@ class RunningTrial:
 class SweepTrial(Trainable):
     """Each step returns one report of the training. The first step starts it."""
 
-    def setup(self, config: dict[str, TrialPlan], data: Mapping[str, PreparedData] | None = None) -> None:
-        """Stores the plan, `config["trial"]`, and the prepared datasets by `compute_data_key`."""
+    def setup(
+        self, config: dict[str, TrialPlan], data: Mapping[str, PreparedData] | None = None, objects: Sequence[str] = ()
+    ) -> None:
+        """Stores the plan, `config["trial"]`, the prepared datasets by `compute_data_key`, and the ObjectNames of the
+        sweep."""
+        self._objects = objects
         self._data = data or {}
         self._reset(config["trial"])
 
     def _reset(self, plan: TrialPlan) -> None:
-        self._plan = plan
+        resolved = replace(plan.resolved, config=attach_objects(plan.resolved.config, self._objects))
+        self._plan = replace(plan, resolved=resolved)
         self._running: RunningTrial | None = None
         self._last_result: dict[str, float] = {"progress": 0.0, "value": math.nan}
 

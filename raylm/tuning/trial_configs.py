@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten_settings, read_scalars
+from raylm.config.base import attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
 from raylm.config.search_space import flatten_overrides
@@ -131,6 +131,7 @@ class TrialConfigs:
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""
+        settings = attach_objects(dict(settings), self.config)  # the journal has only their names
         merged = self.merge(settings)
         resources = self.config.resources
         interval = self.get_report_interval(merged)

@@ -1,24 +1,45 @@
-"""Loads the functions and classes of users, such as rewards and callbacks, and sends their objects to workers."""
+"""Loads the functions and classes of users, such as rewards and callbacks, and sends their objects to workers.
+
+A setting that gets an object in place of `file.py:name` holds an `ObjectName`: a string that carries the pickled
+object. So a configuration takes its objects to every process that it is sent to, and each file that it is written to
+gets only their names. The rejected alternative, a registry of objects next to the configuration, would have to be
+passed to each worker, actor and replica.
+"""
 
 import importlib.util
+import io
 import os
 import pkgutil
+import re
 import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import cache
+from dataclasses import dataclass, field
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, Self
 
 from raylm.errors import ConfigError, first_line
 from raylm.utils.code_files import find_code_files, is_user_file
+from raylm.utils.identity import fingerprint_object, is_installed
+
+_OBJECT_NAME = re.compile(r"(python:[^\s@]+)@[0-9a-f]{12}")
+_CACHED_FUNCTION = type(cache(len))
 
 
 def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., Any]:
-    """Loads `file.py:name` or `package.module:name`. setting: for messages. Raises ConfigError."""
+    """Loads `file.py:name`, `package.module:name` or the object of an ObjectName. setting: for messages. Raises
+    ConfigError."""
+    if isinstance(path, ObjectName):
+        return path.load()
+    if is_object_name(path):
+        raise ConfigError(
+            setting,
+            f"{path} was a Python object, which raylm does not store.",
+            "Call raylm from Python, and pass the object again as this setting, for example in `overrides`.",
+        )
     file, _, name = path.rpartition(":")
     try:
         is_file = file.endswith(".py")
@@ -39,7 +60,7 @@ class Pickled:
     to which the user may have added folders."""
 
     where: str
-    content: bytes
+    content: bytes = field(repr=False)  # Ray Train logs the arguments of its workers
     search_path: tuple[str, ...]
 
     def load(self) -> Any:
@@ -54,26 +75,99 @@ class Pickled:
             raise ConfigError(self.where, problem, "Make its modules available on all nodes.") from error
 
 
+class ObjectName(str):
+    """The name and the fingerprint of a function, class or callback, such as `python:__main__.reward@5d41402abc4b`,
+    together with the object as it was when it got the name."""
+
+    _pickled: Pickled
+    _original: object
+
+    def __new__(cls, text: str, pickled: Pickled, original: object = None) -> Self:
+        name = super().__new__(cls, text)
+        name._pickled = pickled
+        name._original = original
+        return name
+
+    def __reduce__(self) -> tuple[type[Self], tuple[str, Pickled]]:
+        return type(self), (str(self), self._pickled)
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        return self
+
+    def load(self) -> Any:
+        """Returns the object, or a copy in other processes than the user's. There, cloudpickle would replace the
+        methods of the user's classes by copies that no longer see the user's global variables. Raises ConfigError."""
+        return self._pickled.load() if self._original is None else self._original
+
+
+def name_object(value: object) -> ObjectName:
+    """Pickles and fingerprints an object of the user. Raises ConfigError if it cannot be pickled."""
+    definition = _find_definition(value)
+    module = getattr(definition, "__module__", None) or "__main__"
+    name = "python:" + re.sub(r"[^\w.<>]", "_", f"{module}.{definition.__qualname__}")
+    remedy = "Create clients, locks and open files inside the function or method that uses them."
+    pickled = pickle_for_workers(value, name, remedy=remedy)
+    return ObjectName(f"{name}@{fingerprint_object(value)}", pickled, value)
+
+
+def is_object_name(text: str) -> bool:
+    """Returns whether a text is the name of an object. If it comes from a file, it is no ObjectName."""
+    return _OBJECT_NAME.fullmatch(text) is not None
+
+
+def remove_fingerprint(text: str) -> str:
+    """Returns the name of an object without its fingerprint, and any other text unchanged."""
+    match = _OBJECT_NAME.fullmatch(text)
+    return match[1] if match else text
+
+
+def _find_definition(value: object) -> Any:
+    """Returns the function or class that defines what an object does."""
+    if isinstance(value, partial):
+        return _find_definition(value.func)
+    return value if hasattr(value, "__qualname__") else type(value)
+
+
 def pickle_for_workers(value: object, where: str, *, remedy: str) -> Pickled:
     """Pickles a function or an object together with its code, because other nodes may not have its file. where, remedy:
     for the ConfigError that is raised if it cannot be pickled."""
     from ray import cloudpickle
 
     search_path = tuple(os.path.abspath(folder) for folder in sys.path)
-    module = sys.modules.get(getattr(value, "__module__", ""))
+    definition = _find_definition(value)
+    module = sys.modules.get(getattr(definition, "__module__", ""))
     file = getattr(module, "__file__", None)
     if module and file and is_user_file(file) and module.__name__ not in cloudpickle.list_registry_pickle_by_value():
         cloudpickle.register_pickle_by_value(module)
         try:
             with suppress(Exception):  # it uses a global variable such as a lock, so workers must import the module
-                return Pickled(where, cloudpickle.dumps(value), search_path)
+                return Pickled(where, _pickle(value), search_path)
         finally:
             cloudpickle.unregister_pickle_by_value(module)
     try:
-        return Pickled(where, cloudpickle.dumps(value), search_path)
+        return Pickled(where, _pickle(value), search_path)
     except Exception as error:  # its attributes may raise anything
-        name = getattr(value, "__name__", type(value).__name__)
-        raise ConfigError(where, f"{name} cannot be sent to the workers: {error}.", remedy) from error
+        raise ConfigError(where, f"{definition.__name__} cannot be sent to the workers: {error}.", remedy) from error
+
+
+def _pickle(value: object) -> bytes:
+    """Pickles as cloudpickle does, but also the code of the user's functions with `functools.cache`. cloudpickle stores
+    only their names, which no worker finds if they are defined in a notebook."""
+    from ray import cloudpickle
+
+    class CachePickler(cloudpickle.CloudPickler):
+        def reducer_override(self, part: Any) -> Any:
+            if type(part) is _CACHED_FUNCTION and not is_installed(part):
+                return _add_cache, (part.__wrapped__, part.cache_parameters())
+            return super().reducer_override(part)
+
+    file = io.BytesIO()
+    CachePickler(file).dump(value)
+    return file.getvalue()
+
+
+def _add_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Callable[..., Any]:
+    return lru_cache(**parameters)(function)
 
 
 def describe_error(error: BaseException) -> str:

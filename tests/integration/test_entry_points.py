@@ -29,6 +29,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.run import TrainResult
 from raylm.utils.urls import hide_folders
 from tests import in_driver
+from tests.notebook import run_cells
 from tests.published import build_published
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
@@ -45,6 +46,9 @@ def vowels(completions):
 def solve(row):
     reply = OpenAI().chat.completions.create(model="", messages=[{"role": "user", "content": row["prompt"]}])
     return vowels([reply.choices[0].message.content])[0]
+
+def focal(log_probs):
+    return -(1 - log_probs.exp()) * log_probs
 """
 ROWS = {
     "answers": [{"prompt": f"question {n}", "completion": f"answer {n}"} for n in range(12)],
@@ -58,12 +62,14 @@ ONLINE = {"objective.name": "grpo", "rollout.num_generations": 4, "rollout.max_t
 @dataclass(frozen=True)
 class Configuration:
     """rows: a key of ROWS, or `images`. settings: for all entry points; FOLDER is that of the files. train_only:
-    settings that a session does not have. session_refusal: the error of a session, if it does not support the run."""
+    settings that a session does not have. session_refusal: the error of a session, if it does not support the run.
+    objects: setting -> the function in USER_CODE that it gets as an object, from a new notebook each time."""
 
     rows: str
     settings: dict[str, Any] = field(default_factory=dict)
     train_only: dict[str, Any] = field(default_factory=dict)
     session_refusal: str | None = None
+    objects: dict[str, str] = field(default_factory=dict)
 
 
 EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps": 1, "training.eval_on_start": True}
@@ -89,6 +95,13 @@ CONFIGURATIONS = {
         "prompts",
         {**ONLINE, "rollout.agent": "FOLDER/user.py:solve"},
         session_refusal="objective.name=grpo: cannot be used",
+    ),
+    "loss_object": Configuration("answers", objects={"objective.function": "focal"}),
+    "grpo_objects": Configuration(
+        "prompts",
+        ONLINE,
+        session_refusal="objective.name=grpo: cannot be used",
+        objects={"rollout.rewards": "vowels", "rollout.agent": "solve"},
     ),
     "distill": Configuration(
         "answers",
@@ -148,6 +161,7 @@ class Case:
 
     def train(self, run_dir: Path, **training: Any) -> TrainResult:
         settings = {**self.settings, **self._locate(self.configuration.train_only), "run.dir": str(run_dir)}
+        settings |= self.define_objects()
         settings |= {
             "data.train": str(self.data),
             "data.packing": False,
@@ -155,6 +169,10 @@ class Case:
         }
         settings["training"] = {"max_steps": NUM_STEPS, "global_batch_size": 2, **training}
         return (raylm.train if self.uses_api else in_driver.train)(settings)
+
+    def define_objects(self) -> dict[str, Any]:
+        names = self.configuration.objects
+        return {setting: run_cells(USER_CODE)[name] for setting, name in names.items()}
 
     def finished(self) -> TrainResult:
         self._result = self._result or self.train(self.run)
@@ -169,7 +187,7 @@ class Case:
         return run
 
     def open_session(self, run_dir: Path, **training: Any) -> raylm.Session:
-        settings = {**self.settings, "run.dir": str(run_dir), "training": training}
+        settings = {**self.settings, **self.define_objects(), "run.dir": str(run_dir), "training": training}
         return raylm.Session(settings.pop("model.path"), settings)
 
     def read_rows(self) -> list[dict[str, Any]]:
@@ -234,7 +252,7 @@ def check_resume(case: Case, folder: Path) -> None:
 
 def check_replay(case: Case, folder: Path) -> None:
     case.finished()
-    repeated = (raylm.replay if case.uses_api else in_driver.replay)(case.run, 4)
+    repeated = (raylm.replay if case.uses_api else in_driver.replay)(case.run, 4, case.define_objects())
     assert repeated.start >= 2
     assert (repeated.difference, repeated.changes) == (0, [])
 

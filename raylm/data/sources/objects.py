@@ -12,9 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic
 
-from pydantic import BaseModel
-
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, map_texts
 from raylm.config.data import LAZY_TYPES, EvalSourceConfig, SourceConfig, find_object_type, is_data_object
 from raylm.config.load import ConfigT, Overrides, find_field, find_section_class, load_config
 from raylm.config.sweep import SweepConfig
@@ -68,7 +66,7 @@ class LoadedConfig(Generic[ConfigT]):
     def with_paths(self, paths: Mapping[DataObject, str]) -> ConfigT:
         """Returns the configuration with these paths in place of the placeholders."""
         by_placeholder = {data_object.placeholder: path for data_object, path in paths.items()}
-        config: ConfigT = _replace_texts(self.config, by_placeholder)
+        config: ConfigT = map_texts(self.config, lambda text: by_placeholder.get(text, text))
         return config
 
     def check_without_rows(self, check: Callable[[ConfigT], object]) -> None:
@@ -166,17 +164,3 @@ def _contains_object(dimension: object) -> bool:
         return False
     is_rows = is_data_object(dimension) and "choice" not in dimension[0]
     return is_rows or any(map(_contains_object, dimension))
-
-
-def _replace_texts(value: Any, replacements: Mapping[str, str]) -> Any:
-    """Returns a section, or one of its values, with other strings in place of some."""
-    if isinstance(value, str):
-        return replacements.get(value, value)
-    if isinstance(value, list | tuple):
-        return type(value)(_replace_texts(item, replacements) for item in value)
-    if isinstance(value, dict):
-        return {key: _replace_texts(item, replacements) for key, item in value.items()}
-    if isinstance(value, BaseModel):
-        fields = {name: _replace_texts(getattr(value, name), replacements) for name in value.model_fields_set}
-        return value.model_copy(update=fields)
-    return value

@@ -6,7 +6,7 @@ import json
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, partialmethod
 from types import MethodType, SimpleNamespace
 from typing import Any
 
@@ -70,19 +70,39 @@ def load_environment(config: RolloutConfig) -> Environment:
     loaded = [load_function(path, "rollout.environment") for path in config.code_paths]
     source: type | SimpleNamespace
     functions: Tools
+    if isinstance(loaded[0], partial) and isinstance(loaded[0].func, type):
+        loaded[0] = _bind_arguments(loaded[0].func, loaded[0].args, loaded[0].keywords)
     if isinstance(loaded[0], type):
         source = loaded[0]
         public = [name for name in dir(source) if not name.startswith("_")]
         names = [name for name in public if inspect.isfunction(inspect.getattr_static(source, name))]
         functions = {name: MethodType(getattr(source, name), source) for name in names}  # without the argument self
     else:
-        functions = {function.__name__: function for function in loaded}
+        functions = _name_tools(config.code_paths, loaded)
         source = SimpleNamespace(**functions)
     tools = {name: function for name, function in functions.items() if _is_tool(name, function)}
     schemas = _build_schemas(list(tools.values()))
     for name, schema in zip(tools, schemas, strict=True):
         schema["function"]["name"] = name  # an alias or a decorator can give the function another name
     return Environment(source, schemas)
+
+
+def _bind_arguments(environment_class: type[Any], args: Sequence[object], keywords: Mapping[str, object]) -> type:
+    """Returns a subclass whose objects are created with these arguments."""
+    initialize = partialmethod(environment_class.__init__, *args, **keywords)
+    return type(environment_class.__name__, (environment_class,), {"__init__": initialize})
+
+
+def _name_tools(paths: Sequence[str], functions: Sequence[Tool]) -> Tools:
+    """Returns functions by the name with which the model calls them. Raises ConfigError."""
+    tools: dict[str, Tool] = {}
+    for path, function in zip(paths, functions, strict=True):
+        name = getattr(function, "__name__", "")
+        if not name.isidentifier() or name in tools:
+            remedy = "The model calls a tool by its name, so define each one with `def` and another name."
+            raise ConfigError("rollout.environment", f"{path} has no name of its own.", remedy)
+        tools[name] = function
+    return tools
 
 
 def _is_tool(name: str, function: Tool) -> bool:

@@ -31,7 +31,7 @@ from raylm.rollouts.agents.runner import AgentInfo, AgentOutcome, Assignment, Se
 from raylm.rollouts.agents.supervisor import AgentContext, AgentFailure, supervise
 from raylm.rollouts.scores import Status, read_score
 from raylm.utils.code_files import is_user_file
-from raylm.utils.imports import load_function
+from raylm.utils.imports import is_object_name, load_function
 
 if TYPE_CHECKING:
     from raylm.rollouts.agents.environments import Environment
@@ -47,7 +47,7 @@ _LAZY_MODULES = ("openai.resources.chat", "openai.types.chat", "ray.cloudpickle"
 
 def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
     """Calls a function with the arguments that runner.py has passed to this process."""
-    config = RolloutConfig.model_validate_json(sys.argv.pop())
+    config: RolloutConfig = pickle.load(sys.stdin.buffer)  # noqa: S301  (from the parent process)
     connection = socket.socket(fileno=int(sys.argv.pop()))  # an agent that parses its arguments finds none
     connection.set_inheritable(False)
     _run_and_exit(partial(function, config, connection))
@@ -280,6 +280,6 @@ class _LibraryRecorder:
 
 
 def _parse_package_name(path: str) -> str:
-    """Returns the top-level name of `file.py:name` or `package.module:name`."""
-    module = path.rpartition(":")[0]
+    """Returns the top-level name of `file.py:name`, `package.module:name` or the module of an object."""
+    module = path.removeprefix("python:") if is_object_name(path) else path.rpartition(":")[0]
     return Path(module).stem if module.endswith(".py") else module.partition(".")[0]

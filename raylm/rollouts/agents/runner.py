@@ -2,7 +2,7 @@
 
 The contract with the user's code (docs/online-training.md, "What agents and environments can rely on"):
 
-1. Process. Each conversation has its own process, which imports the agent's module (fork_server.py).
+1. Process. Each conversation has its own process, which imports or unpickles the agent (fork_server.py).
 2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its position in the run. The
    conversations about one prompt also get a common seed (seeds.py).
 3. Variables. For `rollout.agent`, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
@@ -27,6 +27,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -176,12 +177,15 @@ def _start_python(function: str, config: RolloutConfig) -> "tuple[subprocess.Pop
     )
     parent_socket, child_socket = socket.socketpair()
     with child_socket:
-        arguments = [str(child_socket.fileno()), config.model_dump_json(), json.dumps(list(map(str, sys.path)))]
+        arguments = [str(child_socket.fileno()), json.dumps(list(map(str, sys.path)))]
         process = subprocess.Popen(
             [sys.executable, "-c", code, *arguments],
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE,
             pass_fds=[child_socket.fileno()],
             env={"PYTHONHASHSEED": "0", **os.environ},  # the order of a set is the same in each run
             start_new_session=True,  # it stops the agents cleanly when the socket closes, also after ctrl-c
         )
+    assert process.stdin is not None
+    with suppress(BrokenPipeError), process.stdin:  # the caller notices that the process has ended
+        process.stdin.write(pickle.dumps(config))  # JSON would lose an agent that is a Python object
     return process, parent_socket

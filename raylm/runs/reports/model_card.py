@@ -13,7 +13,7 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten_settings
+from raylm.config.base import flatten_settings, list_object_names
 from raylm.config.deepspeed import list_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
@@ -106,6 +106,8 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
             f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
         ]
         yield f"{start}the same with `{shlex.join(['training.resume=auto', *overrides])}`."
+    if not previous and list_object_names(settings):
+        yield "Values that begin with `python:` were Python objects. Pass them to `raylm.train` to repeat the run."
     if previous:
         for change in describe_code_changes(previous.code, attempt.code):
             yield f"Before this, {change}."

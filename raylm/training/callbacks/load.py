@@ -8,8 +8,10 @@ from raylm.utils.imports import Pickled, load_function, pickle_for_workers
 
 
 def load_callback(name: str) -> Callback:
-    """Creates a callback from `file.py:Name` or `package.module:Name`. Raises ConfigError."""
-    value = load_function(name, "training.callbacks")
+    """Creates a callback from an item of `training.callbacks`. Raises ConfigError."""
+    value: object = load_function(name, "training.callbacks")
+    if isinstance(value, Callback):
+        return value
     if not isinstance(value, type) or not issubclass(value, Callback):
         raise ConfigError("training.callbacks", f"{name} is not a subclass of raylm.training.callbacks.Callback.")
     try:

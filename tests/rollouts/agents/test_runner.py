@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -12,6 +13,7 @@ from raylm.errors import ConfigError
 from raylm.rollouts.agents.environments import load_environment
 from raylm.rollouts.agents.runner import AgentOutcome
 from tests.conftest import is_running
+from tests.notebook import run_cells
 from tests.rollouts.agents.conversations import Message, Request, call_tool, run, scripted_model
 from tests.waiting import wait_until
 
@@ -181,3 +183,37 @@ def test_functions_can_be_tools(tmp_path: Path) -> None:
     assert tool["function"]["parameters"]["required"] == ["first", "second"]
     with pytest.raises(ConfigError, match="needs a type"):
         load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:bad",)))
+
+
+SHOP = '''
+class Shop:
+    def __init__(self, price):
+        self.price = price
+
+    def get_reward(self):
+        return self.price
+
+def make_tool():
+    def buy(item: str):
+        """Buys an item.
+
+        Args:
+            item: its name
+        """
+    return buy
+'''
+
+
+def test_an_environment_can_be_a_class_of_a_notebook_with_arguments() -> None:
+    environment = partial(run_cells(SHOP)["Shop"], price=0.5)
+    with scripted_model(lambda _: {"content": "hello"}) as model:
+        assert run(model.address, [{}], environment=environment) == [AgentOutcome(0.5)]
+
+
+def test_each_tool_needs_its_own_name() -> None:
+    make_tool = run_cells(SHOP)["make_tool"]
+    (schema,) = load_environment(RolloutConfig(environment=[make_tool()])).schemas
+    assert schema["function"]["name"] == "buy"
+    for tools in ([make_tool(), make_tool()], [partial(make_tool(), item="tea")]):
+        with pytest.raises(ConfigError, match="has no name of its own"):
+            load_environment(RolloutConfig(environment=tools))

@@ -1,0 +1,82 @@
+"""Functions of a notebook in real workers: they train and resume, and no file contains them."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.errors import CheckpointError, ConfigError
+from raylm.runs.attempts import read_attempts
+from tests.conftest import PAIRS
+from tests.notebook import find_files_with, run_cells
+
+pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
+
+MARKER = "only in the pickle"
+CELL = f"""
+import os
+from raylm.training.callbacks import Callback
+
+LOSS = 7.0
+
+def loss(log_probs, marker={MARKER!r}):
+    return log_probs - log_probs.detach() + LOSS
+
+class LogProcess(Callback):
+    def after_step(self, run, result):
+        run.log({{"my/process": os.getpid()}})
+"""
+
+
+@pytest.fixture
+def settings(tiny_model_dir: Path, write_dataset: Any) -> dict[str, Any]:
+    training = {"max_steps": 1, "global_batch_size": 2, "precision": "fp32"}
+    data = {"train": Path(write_dataset(PAIRS)), "max_seq_len": 64}
+    return {"model.path": tiny_model_dir, "data": data, "training": training, "metrics.report_to": []}
+
+
+def test_a_run_resumes_only_with_its_function_and_notices_a_change(
+    settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = tmp_path / "run"
+    notebook = run_cells(CELL)
+    objects = {"objective.function": notebook["loss"], "training.callbacks": [notebook["LogProcess"]]}
+    result = raylm.train(settings, {"run.dir": run, **objects})
+    assert result.metrics["train/loss"] == pytest.approx(7)
+    assert result.metrics["my/process"] != os.getpid()
+    assert "were Python objects" in (run / "export/README.md").read_text()
+    assert raylm.export(run).step == 1
+    assert raylm.explain(run, step=1)
+    longer = {"training.resume": "auto", "training.max_steps": 2}
+    with pytest.raises(ConfigError, match="was a Python object"):
+        raylm.train(run / "config.yaml", longer)
+    with pytest.raises(ConfigError, match="was a Python object"):
+        raylm.replay(run, 1)
+    longer["training.callbacks"] = [run_cells(CELL)["LogProcess"]]
+    with pytest.raises(CheckpointError, match=r'made with objective\.function="python:__main__\.loss"'):
+        raylm.train(run / "config.yaml", {**longer, "objective.function": lambda log_probs: -log_probs})
+    with caplog.at_level("INFO", "raylm"):
+        result = raylm.train(
+            run / "config.yaml", {**longer, "objective.function": run_cells(CELL, "LOSS = 8.0")["loss"]}
+        )
+    assert result.metrics["train/loss"] == pytest.approx(8)
+    assert "the code of objective.function has changed" in caplog.text
+    assert "the code of training.callbacks" not in caplog.text
+    assert [attempt.first_step for attempt in read_attempts(run)] == [0, 1]
+    assert find_files_with(run, MARKER) == []
+
+
+def test_a_sweep_resumes_only_with_its_function(settings: dict[str, Any], tmp_path: Path) -> None:
+    folder = tmp_path / "sweep"
+    base = {**settings, "objective.function": run_cells(CELL)["loss"]}
+    sweep = {"base": base, "dir": folder, "space": {"run.seed": {"choice": [1, 2]}}, "search": "grid"}
+    result = raylm.sweep(sweep, {"budget.trials": 1, "export_best": False})
+    assert result.value == pytest.approx(7)
+    with pytest.raises(ConfigError, match=r"set\.objective\.function: .* was a Python object"):
+        raylm.sweep(resume=folder, overrides={"budget.trials": 2})
+    overrides = {"budget.trials": 2, "set.objective.function": run_cells(CELL)["loss"]}
+    assert raylm.sweep(resume=folder, overrides=overrides).states == {"finished": 2}
+    assert find_files_with(folder, "TrialPlan"), "Ray Tune has written its pickles"
+    assert find_files_with(folder, MARKER) == []
