@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import raylm
@@ -139,21 +139,12 @@ def _plan(options: Namespace) -> int:
     return 0 if plan.fits else 3
 
 
-def sweep_overrides(overrides: Sequence[str]) -> list[str]:
-    """Returns overrides of a sweep. Those of training settings apply to all of its trials."""
-    from raylm.config.sweep import SweepConfig
-
-    sections = TrainConfig.model_fields.keys() - SweepConfig.model_fields.keys()
-    return [f"set.{item}" if item.partition(".")[0] in sections else item for item in overrides]
-
-
 def _sweep(options: Namespace) -> int:
     source = options.config
     overrides = list(options.overrides)
     if source and "=" in source and not Path(source).is_file():  # --resume needs no configuration
         overrides.insert(0, source)
         source = None
-    overrides = sweep_overrides(overrides)
     if options.dry_run and options.resume:
         raise ConfigError("--dry-run", "excludes --resume.", "Remove one of them.")
     if options.dry_run:
@@ -182,11 +173,11 @@ def _sweep(options: Namespace) -> int:
 
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
-    from raylm.config.sweep import SweepConfig
+    from raylm.config.sweep import SweepConfig, qualify_overrides
 
     if source is None:
         raise ConfigError("sweep --dry-run", "has no configuration.", "Add a YAML file.")
-    config = load_config(SweepConfig, source, overrides)
+    config = load_config(SweepConfig, source, qualify_overrides(overrides))
     from raylm.tuning.run import outline_sweep
     from raylm.tuning.space import format_settings
 

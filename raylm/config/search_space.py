@@ -1,7 +1,12 @@
-"""The search space of a sweep: the values that each hyperparameter can have."""
+"""The search space of a sweep: the values that each hyperparameter can have.
 
+Distributions of Ray Tune, such as `tune.loguniform`, are translated when the configuration is validated. So the files
+of a sweep stay YAML, and the command line can resume it.
+"""
+
+import math
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -9,9 +14,48 @@ from raylm.config.base import BaseConfig, ValueT
 from raylm.config.load import find_section
 from raylm.config.train import TrainConfig
 
-KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "suggested")
+if TYPE_CHECKING:
+    from ray.tune.search.sample import Domain
+
+KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "normal", "grid_search", "suggested")
 """Kinds of dimensions. Each dimension has exactly one."""
 _LOGARITHMIC = ("loguniform", "log_integers")
+_TUNE_KINDS = {
+    ("Float", "Uniform"): "uniform",
+    ("Float", "LogUniform"): "loguniform",
+    ("Float", "Normal"): "normal",
+    ("Integer", "Uniform"): "integers",
+    ("Integer", "LogUniform"): "log_integers",
+    ("Categorical", "Uniform"): "choice",
+}
+"""Domain and sampler of a distribution of Ray Tune -> the kind of dimension."""
+_USE_CONDITIONS = "For values that depend on other settings, list alternatives with `when` (docs/sweeps.md)"
+
+
+def list_tune_classes(value: object) -> set[str]:
+    """Returns the names of the classes of Ray Tune of which a value is an instance. Does not import Ray."""
+    return {base.__name__ for base in type(value).__mro__ if base.__module__.startswith("ray.tune.")}
+
+
+def contains_distribution(value: object) -> bool:
+    """Returns whether a value or one of its items is a distribution or a `grid_search` of Ray Tune."""
+    if isinstance(value, dict):
+        return "grid_search" in value or any(map(contains_distribution, value.values()))
+    if isinstance(value, list | tuple):
+        return any(map(contains_distribution, value))
+    return "Domain" in list_tune_classes(value)
+
+
+def convert_to_builtins(value: Any) -> Any:
+    """Returns a value as a JSON or YAML file would: with lists for tuples, ranges and arrays, and Python's numbers for
+    those of NumPy."""
+    if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
+        return value.tolist()
+    if isinstance(value, list | tuple | range):
+        return [convert_to_builtins(item) for item in value]
+    if isinstance(value, dict):
+        return {key: convert_to_builtins(item) for key, item in value.items()}
+    return value
 
 
 def _check_range(value: ValueT) -> ValueT:
@@ -20,10 +64,13 @@ def _check_range(value: ValueT) -> ValueT:
     return value
 
 
-def _check_list(value: ValueT) -> ValueT:
-    if value is not None and not isinstance(value, list | tuple):
+def _check_list(value: object) -> list[Any] | None:
+    values = convert_to_builtins(value)
+    if contains_distribution(values):
+        raise ValueError(f"cannot contain distributions of Ray Tune. {_USE_CONDITIONS}")
+    if values is not None and not isinstance(values, list):
         raise ValueError(f"needs a list, such as [{value}]")
-    return value
+    return values
 
 
 Range = Annotated[tuple[float, float], BeforeValidator(_check_range)]
@@ -53,8 +100,8 @@ DottedSettings = Annotated[dict[str, Any], BeforeValidator(_flatten_mapping)]
 
 
 class DimensionConfig(BaseConfig):
-    """The values of one setting. Set exactly one of choice, uniform, loguniform, integers, log_integers and
-    suggested."""
+    """The values of one setting. Set exactly one of choice, uniform, loguniform, integers, log_integers, normal,
+    grid_search and suggested."""
 
     choice: Values = None
     """List of values to choose from."""
@@ -66,8 +113,14 @@ class DimensionConfig(BaseConfig):
     """[low, high]: uniform over integers, both ends included."""
     log_integers: IntegerRange | None = None
     """[low, high]: integers with a uniform distribution of the logarithm, both ends included."""
+    normal: tuple[float, Annotated[float, Field(gt=0)]] | None = None
+    """[mean, standard deviation]: normal distribution. Not for `grid` and `optuna`."""
+    grid_search: Values = None
+    """List of values that are all tried, also by a random search. Not for `optuna`."""
     suggested: Literal[True] | None = None
     """Use the range that raylm suggests for the chosen optimizer and method. Only for `optimizer.learning_rate`."""
+    multiple_of: Annotated[float, Field(gt=0)] | None = None
+    """Use only multiples of this number, for a range or `normal`. The ends of a range must be multiples too."""
     points: Annotated[int, Field(ge=2)] | None = None
     """Number of values that a grid search takes from a range, ends included."""
     when: DottedSettings = {}
@@ -92,11 +145,25 @@ class DimensionConfig(BaseConfig):
 
     @model_validator(mode="after")
     def check_values(self) -> Self:
-        if self.choice == ():
-            raise ValueError("choice has no values. Add some, or remove the key")
-        for position, value in enumerate(self.choice or ()):
-            if any(type(value) is type(other) and value == other for other in (self.choice or ())[:position]):
-                raise ValueError(f"choice: {value!r} is listed twice. Remove one of them")
+        if self.values == ():
+            raise ValueError(f"{self.kind} has no values. Add some, or remove the key")
+        values = self.values or ()
+        for position, value in enumerate(values):
+            if any(type(value) is type(other) and value == other for other in values[:position]):
+                raise ValueError(f"{self.kind}: {value!r} is listed twice. Remove one of them")
+        return self
+
+    @model_validator(mode="after")
+    def check_multiples(self) -> Self:
+        if self.multiple_of is None:
+            return self
+        if self.values is not None or self.suggested:
+            raise ValueError(f"multiple_of is not for {self.kind}. Remove it")
+        if self.is_integer and not self.multiple_of.is_integer():
+            raise ValueError(f"{self.kind} needs an integer as multiple_of, not {self.multiple_of:g}")
+        for end in self.bounds:
+            if not math.isclose(end, self.quantize(end)):
+                raise ValueError(f"{self.kind}: {end:g} is not a multiple of {self.multiple_of:g}. Change one of them")
         return self
 
     @model_validator(mode="after")
@@ -113,11 +180,20 @@ class DimensionConfig(BaseConfig):
     @property
     def is_range(self) -> bool:
         """Whether the dimension is a range of numbers."""
-        return self.choice is None
+        return self.values is None and self.normal is None
+
+    @property
+    def values(self) -> tuple[Any, ...] | None:
+        """The values of `choice` or `grid_search`; None for other kinds."""
+        return self.grid_search if self.choice is None else self.choice
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """Lower and upper end of a range. Not for `suggested`."""
+        """Lower and upper end of a range. Not for `suggested`. For `normal`, which has no ends, the values that are
+        checked before a sweep starts: two standard deviations from the mean."""
+        if self.normal:
+            mean, deviation = self.normal
+            return self.quantize(mean - 2 * deviation), self.quantize(mean + 2 * deviation)
         low, high = getattr(self, self.kind)
         return low, high
 
@@ -131,10 +207,56 @@ class DimensionConfig(BaseConfig):
         """Whether values are sampled by their logarithm."""
         return self.kind in _LOGARITHMIC
 
+    def quantize(self, value: float) -> float | int:
+        """Returns the nearest value that `multiple_of` and the kind allow."""
+        if self.multiple_of:
+            value = float(f"{round(value / self.multiple_of) * self.multiple_of:.12g}")  # 0.3, not 0.30000000000000004
+        return round(value) if self.is_integer else value
 
-def _list_alternatives(value: object) -> list[Any]:
-    """Accepts a single dimension in place of a list, and `suggested` in place of a mapping."""
+
+def _translate_distribution(domain: "Domain") -> dict[str, Any]:
+    """Returns the dimension whose random values have the same distribution as those of Ray Tune."""
+    from ray.tune.search import sample
+
+    sampler = domain.get_sampler()
+    multiple_of = None
+    if isinstance(sampler, sample.Quantized):
+        multiple_of = sampler.q
+        sampler = sampler.sampler
+    kind = _TUNE_KINDS.get((type(domain).__name__, str(sampler)))
+    if kind is None or type(sampler).__module__ != sample.__name__:
+        raise ValueError(
+            "tune.sample_from and custom distributions are not supported, because a sweep must check and store its "
+            f"space. Use tune.choice or a range. {_USE_CONDITIONS}"
+        )
+    if isinstance(domain, sample.Categorical):
+        return {kind: domain.categories}
+    assert isinstance(domain, sample.Float | sample.Integer)
+    ends = [domain.lower, domain.upper]
+    if isinstance(sampler, sample.Normal):
+        ends = [sampler.mean, sampler.sd]
+    elif isinstance(domain, sample.Integer) and multiple_of in (None, 1):
+        ends = [domain.lower, domain.upper - 1]
+    elif isinstance(domain, sample.Integer):  # Tune includes the upper end only here
+        ends = [math.ceil(domain.lower / multiple_of) * multiple_of, domain.upper // multiple_of * multiple_of]
+    low, high = convert_to_builtins(ends)
+    if kind != "normal" and low > high:
+        raise ValueError(f"the distribution between {domain.lower:g} and {domain.upper:g} has no values. Widen it")
+    if kind != "normal" and low == high:
+        return {"choice": [low]}
+    if multiple_of is None:
+        return {kind: [low, high]}
+    return {kind: [low, high], "multiple_of": float(multiple_of)}
+
+
+def _list_alternatives(value: Any) -> list[Any]:
+    """Accepts a single dimension in place of a list, and `suggested` or a distribution of Ray Tune in place of a
+    mapping."""
+    if "Domain" in list_tune_classes(value):
+        return [_translate_distribution(value)]
     members = list(value) if isinstance(value, list | tuple) else [value]
+    if any(contains_distribution(member) for member in members if not isinstance(member, dict)):
+        raise ValueError("a list cannot contain distributions of Ray Tune. Use one, such as a tune.choice of lists")
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
     for dimension in dimensions:
         if not isinstance(dimension, dict | DimensionConfig):
@@ -144,5 +266,21 @@ def _list_alternatives(value: object) -> list[Any]:
     return dimensions
 
 
+def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:
+    """Returns the space by dotted key. As in Ray Tune, a distribution can also be an item of a mapping, such as
+    `optimizer.options`, and a `grid_search` can list whole sections."""
+    if not isinstance(space, dict):
+        return space
+    flat: dict[str, Any] = {}
+    for key, value in flatten_overrides(space).items():
+        if key.endswith(".grid_search"):
+            flat[key.removesuffix(".grid_search")] = {"grid_search": value}
+        elif isinstance(value, dict) and value.keys().isdisjoint(KINDS) and contains_distribution(value):
+            flat |= _flatten_space({f"{key}.{name}": item for name, item in value.items()})
+        else:
+            flat[key] = value
+    return flat
+
+
 Alternatives = Annotated[tuple[DimensionConfig, ...], Field(min_length=1), BeforeValidator(_list_alternatives)]
-Space = Annotated[dict[str, Alternatives], BeforeValidator(_flatten_mapping)]
+Space = Annotated[dict[str, Alternatives], BeforeValidator(_flatten_space)]

@@ -1,16 +1,105 @@
 """Configuration of `raylm sweep`, the hyperparameter search: search space, search algorithm, scheduler and budget."""
 
+import os
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    GetPydanticSchema,
+    SerializationInfo,
+    SerializerFunctionWrapHandler,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_serializer,
+    field_validator,
+    model_validator,
+)
 
 from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
-from raylm.config.search_space import DottedSettings, Space
+from raylm.config.search_space import (
+    DottedSettings,
+    Space,
+    contains_distribution,
+    convert_to_builtins,
+    flatten_overrides,
+    list_tune_classes,
+)
+from raylm.config.train import TrainConfig
+from raylm.utils.ray_internals import read_tune_arguments
+from raylm.utils.urls import hide_secrets
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
 """The setting for which the optimizer table suggests a range."""
+_TUNE_CLASSES = {"search": ("Searcher", "BasicVariantGenerator"), "scheduler": ("TrialScheduler",)}
+"""Setting -> the classes of Ray Tune whose instances it accepts."""
+_SECRET_ENDINGS = ("key", "token", "secret", "password")
+_MAX_DEPTH = 6
+"""Levels of nested arguments that are described. Objects may refer to each other."""
+
+
+class TuneObject:
+    """A searcher or scheduler of Ray Tune in place of a section. Files get only its description.
+
+    description: its class and arguments, such as `OptunaSearch(seed=1)`. Objects with the same one are equal.
+    instance: the user's object, which is never changed. None if the description was read from a file.
+
+    It is no dataclass, because `model_dump` would convert that to a dict.
+    """
+
+    def __init__(self, description: str, instance: object = None) -> None:
+        self.description = description
+        self.instance = instance
+
+    @property
+    def name(self) -> str:
+        """Name of its class."""
+        return self.description.partition("(")[0]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, TuneObject) and other.description == self.description
+
+    def __hash__(self) -> int:
+        return hash(self.description)
+
+    def __repr__(self) -> str:
+        return self.description
+
+
+def _describe_value(value: Any, depth: int = 0) -> str:
+    """Returns a text that is equal in all processes for objects that were created with the same arguments."""
+    value = convert_to_builtins(value)
+    if value is None or isinstance(value, str | int | float | os.PathLike):
+        return repr(hide_secrets(value))
+    if hasattr(value, "__qualname__"):  # a function or a class
+        return str(value.__name__)
+    if depth == _MAX_DEPTH:
+        return "..."
+    if isinstance(value, list):
+        return f"[{', '.join(_describe_value(item, depth + 1) for item in value)}]"
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(_describe_value(item, depth + 1) for item in value))}}}"
+    if isinstance(value, Mapping):
+        items = [
+            f"{_describe_value(key, depth + 1)}: {_describe_value(item, depth + 1)}" for key, item in value.items()
+        ]
+        return f"{{{', '.join(sorted(items))}}}"
+    arguments = [
+        f"{name}={_describe_value(argument, depth + 1)}"
+        for name, argument in sorted(read_tune_arguments(value).items())
+        if argument is not None and not name.endswith(_SECRET_ENDINGS)
+    ]
+    return f"{type(value).__name__}({', '.join(arguments)})"
+
+
+def _validate_as(section_class: type[BaseConfig]) -> GetPydanticSchema:
+    """Returns an annotation that hides `TuneObject` from validation errors and from the JSON Schema."""
+    return GetPydanticSchema(lambda _, handler: handler(section_class))
 
 
 def _add_default_mode(values: ValueT) -> ValueT | dict[str, Any]:
@@ -63,7 +152,7 @@ class BudgetConfig(BaseConfig):
     """Limits for all trials together. The sweep ends when it reaches the first one."""
 
     trials: Annotated[int, Field(ge=1)] | None = None
-    """Number of trials. Default for a grid search: all combinations."""
+    """Number of trials. Default for a grid search, or a space with `grid_search`: all combinations."""
     time_s: Annotated[float, Field(gt=0)] | None = None
     """Wall time in seconds. The time before a sweep is resumed counts too."""
     tokens: Annotated[int, Field(ge=1)] | None = None
@@ -107,8 +196,12 @@ class SweepConfig(BaseConfig):
     which is less reliable because it is the loss of a single step."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
-    search: Annotated[SearchConfig, BeforeValidator(_wrap_name_in_section)] = SearchConfig()
-    scheduler: Annotated[SchedulerConfig, BeforeValidator(_wrap_name_in_section)] = SchedulerConfig()
+    search: Annotated[SearchConfig | TuneObject, _validate_as(SearchConfig), BeforeValidator(_wrap_name_in_section)] = (
+        SearchConfig()
+    )
+    scheduler: Annotated[
+        SchedulerConfig | TuneObject, _validate_as(SchedulerConfig), BeforeValidator(_wrap_name_in_section)
+    ] = SchedulerConfig()
     budget: BudgetConfig = BudgetConfig()
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
@@ -122,9 +215,58 @@ class SweepConfig(BaseConfig):
 
     _add_mode = model_validator(mode="before")(_add_default_mode)
 
+    @field_validator("search", "scheduler", mode="wrap")
+    @classmethod
+    def accept_tune_object(cls, value: Any, validate: ValidatorFunctionWrapHandler, info: ValidationInfo) -> Any:
+        if isinstance(value, TuneObject):
+            return value
+        if isinstance(value, dict) and value.keys() == {"object"}:
+            return TuneObject(str(value["object"]))
+        tune_classes = list_tune_classes(value)
+        if not tune_classes:
+            return validate(value)
+        accepted = _TUNE_CLASSES[str(info.field_name)]
+        if tune_classes.isdisjoint(accepted):
+            raise ValueError(f"needs a {' or '.join(accepted)} of Ray Tune, not {type(value).__name__}")
+        if type(value).__name__ == "FIFOScheduler":
+            return SchedulerConfig()
+        return TuneObject(_describe_value(value), value)
+
+    @field_serializer("search", "scheduler", mode="wrap")
+    def dump_tune_object(self, value: Any, dump: SerializerFunctionWrapHandler, info: SerializationInfo) -> Any:
+        if not isinstance(value, TuneObject):
+            return dump(value)
+        return {"object": value.description} if info.mode_is_json() else value
+
+    @property
+    def grid_keys(self) -> list[str]:
+        """Keys of the space whose dimension is a `grid_search`."""
+        return [key for key, alternatives in self.space.items() if any(one.grid_search for one in alternatives)]
+
+    @model_validator(mode="after")
+    def check_fixed_settings(self) -> Self:
+        base = flatten_overrides(self.base) if isinstance(self.base, dict) else {}
+        for key, value in (*base.items(), *self.set.items()):
+            if contains_distribution(value):
+                raise ValueError(f"{key}: a distribution of Ray Tune belongs to the search space. Set space.{key}")
+        return self
+
+    @model_validator(mode="after")
+    def check_kinds(self) -> Self:
+        for key, alternatives in self.space.items():
+            kinds = {dimension.kind for dimension in alternatives}
+            if "normal" in kinds and self.search.name in ("grid", "optuna"):
+                raise ValueError(f"space.{key}: search.name={self.search.name} does not support normal. Use a range")
+            if "grid_search" in kinds and self.search.name == "optuna":
+                raise ValueError(f"space.{key}: search.name=optuna does not support grid_search. Use choice")
+            if "grid_search" in kinds and any(dimension.when for dimension in alternatives):
+                raise ValueError(f"space.{key}: grid_search excludes `when`. Use choice, and search.name=grid")
+        return self
+
     @model_validator(mode="after")
     def check_budget(self) -> Self:
-        if self.search.name != "grid" and self.budget == BudgetConfig():
+        has_grid = self.search.name == "grid" or (self.search.name == "random" and self.grid_keys)
+        if not has_grid and self.budget == BudgetConfig():
             raise ValueError(f"search.name={self.search.name} needs a limit. Set budget.trials, time_s or tokens")
         return self
 
@@ -150,3 +292,15 @@ class SweepConfig(BaseConfig):
             if key != LEARNING_RATE_KEY and any(dimension.suggested for dimension in alternatives):
                 raise ValueError(f"space.{key}: suggested is only for {LEARNING_RATE_KEY}. Use a choice or a range")
         return self
+
+
+def qualify_overrides(overrides: Overrides) -> Overrides:
+    """Returns the overrides of a sweep with `set.` before those of training settings, which apply to all trials."""
+    sections = TrainConfig.model_fields.keys() - SweepConfig.model_fields.keys()
+
+    def qualify(override: str) -> str:
+        return f"set.{override}" if override.partition(".")[0] in sections else override
+
+    if isinstance(overrides, Mapping):
+        return {qualify(key): value for key, value in flatten_overrides(overrides).items()}
+    return [qualify(override) for override in overrides]

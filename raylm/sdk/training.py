@@ -94,12 +94,14 @@ def sweep(
 
     config: a YAML file, a mapping or a SweepConfig. resume: folder of a sweep to continue, instead of a configuration;
     overrides may change its budget. retry_failed: also continues failed trials. Datasets in `base` and `set` can be
-    objects, as in `train`. Raises RaylmError.
+    objects, as in `train`. Overrides of training settings apply to all trials. `space`, `search` and `scheduler` also
+    accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune). Raises RaylmError.
     """
-    from raylm.config.sweep import SweepConfig
+    from raylm.config.sweep import SweepConfig, qualify_overrides
     from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
+    overrides = qualify_overrides(overrides)
     if resume is not None:
         from raylm.tuning.run import resume_sweep
 

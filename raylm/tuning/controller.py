@@ -9,6 +9,7 @@ import shutil
 import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
@@ -22,6 +23,9 @@ from raylm.tuning.journal import Journal, SweepState, TrialReport, end_attempt
 from raylm.tuning.search import Search
 from raylm.tuning.space import format_settings
 from raylm.tuning.trial_configs import TrialConfigs
+
+if TYPE_CHECKING:
+    from raylm.tuning.tune_scheduler import TuneScheduler
 
 logger = logging.getLogger(__name__)
 
@@ -76,13 +80,16 @@ class SweepController:
         """Running trial -> its trackers. Each trial is a separate run in them."""
         self._closing_uploaders: list[Uploader] = []
         self._consecutive_failures = 0
+        self._scheduler = _make_scheduler(trial_configs)
         self.interrupted = False
+        self.error: Exception | None = None
+        """Error of the searcher or scheduler. It stops the sweep, and is raised after the trials have stopped."""
         folder = self.state.folder or os.getcwd()
         journal.write("attempt", format=FORMAT, folder=folder, until=trial_configs.until, has_method_rates=True)
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         """Ray Tune pickles its stopper, which refers to the controller. It is never unpickled, so a placeholder is
-        enough."""
+        enough. This also keeps the user's searcher and scheduler out of Tune's files."""
         return str, ("a sweep controller",)
 
     @property
@@ -101,10 +108,11 @@ class SweepController:
         return self._search.num_trials
 
     def is_over(self) -> bool:
-        """Returns whether the budget of time or tokens is used up, or a signal stopped the sweep."""
+        """Returns whether the budget of time or tokens is used up, or a signal or an error stopped the sweep."""
         budget = self.config.budget
         out_of_time = budget.time_s is not None and self.seconds >= budget.time_s
-        return self.interrupted or out_of_time or (budget.tokens is not None and self.state.tokens >= budget.tokens)
+        out_of_tokens = budget.tokens is not None and self.state.tokens >= budget.tokens
+        return self.interrupted or self.error is not None or out_of_time or out_of_tokens
 
     def interrupt(self) -> None:
         """Stops the sweep after the current steps of its trials."""
@@ -118,13 +126,18 @@ class SweepController:
         return not self.is_over() and not has_too_many_failures and (bool(self._waiting) or is_below_limit)
 
     def start_next_trial(self) -> TrialPlan | None:
-        """Records the start of the next trial and returns its plan, or None if there are no more."""
+        """Records the start of the next trial and returns its plan. None if there are no more, or if the searcher waits
+        for running trials."""
         while self.has_more_trials():
             if self._waiting:
                 number = self._waiting.pop(0)
             else:
                 number = len(self.state.trials)
-                settings = self._search.suggest(number, self.state)
+                try:
+                    settings = self._search.suggest(number, self.state)
+                except Exception as error:  # a searcher can be the user's code
+                    self.error = error
+                    return None
                 if settings is None:
                     return None
                 self.journal.write("trial", number=number, settings=settings)
@@ -153,6 +166,14 @@ class SweepController:
         """Writes a report to the journal."""
         self._consecutive_failures = 0
         self.journal.write("report", number=number, **asdict(report))
+
+    def should_stop(self, number: int) -> bool:
+        """Returns whether the scheduler stops a trial after its newest report."""
+        try:
+            return self._scheduler is not None and self._scheduler.should_stop(number, self.state)
+        except Exception as error:  # a scheduler can be the user's code
+            self.error = self.error or error
+            return False
 
     def record_end(self, number: int, state: str, reason: str = "", *, is_lost: bool = False) -> None:
         """Writes the end of a trial to the journal, closes its trackers, and deletes checkpoints.
@@ -203,6 +224,14 @@ class SweepController:
         for number in list(self._uploaders):
             self._close_trackers(number, "stopped")
         join_uploaders(self._closing_uploaders)
+
+
+def _make_scheduler(trial_configs: TrialConfigs) -> "TuneScheduler | None":
+    if trial_configs.config.scheduler.name == "none":
+        return None
+    from raylm.tuning.tune_scheduler import TuneScheduler
+
+    return TuneScheduler(trial_configs)
 
 
 def _resume_or_restart(config: TrainConfig) -> TrainConfig:

@@ -85,6 +85,19 @@ class Trial:
         return max(finite_reports, key=lambda report: report.value, default=None)
 
 
+@dataclass(frozen=True, slots=True)
+class TrialEvent:
+    """A line of the journal about a trial.
+
+    kind: `trial`, `start`, `report` or one of ENDED.
+    num_reports: number of reports that the trial had after the event.
+    """
+
+    kind: str
+    number: int
+    num_reports: int
+
+
 @dataclass(slots=True)
 class SweepState:
     trials: dict[int, Trial] = field(default_factory=dict)
@@ -93,6 +106,8 @@ class SweepState:
     until: float = 0.0
     has_method_rates: bool = False
     """False for a sweep from a version whose default and suggested learning rates were the same for all methods."""
+    events: list[TrialEvent] = field(default_factory=list)
+    """Events of all attempts, in order. Searchers and schedulers of Ray Tune get their state from them."""
 
     @property
     def tokens(self) -> int:
@@ -237,3 +252,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
             trial.state = details["state"]
             trial.reason = details["reason"]
             trial.is_lost = details.get("is_lost", False)
+    if event != "attempt":
+        number = line["number"]
+        kind = line["state"] if event == "end" else event
+        state.events.append(TrialEvent(kind, number, len(state.trials[number].reports)))

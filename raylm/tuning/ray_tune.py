@@ -1,23 +1,25 @@
-"""Runs the trials of a sweep on Ray Tune. A searcher provides their plans, and a callback records their reports."""
+"""Runs the trials of a sweep on Ray Tune. A searcher provides their plans, a stopper records their reports and
+stops them, and a callback records their ends.
+
+Tune gets neither the user's searcher nor a scheduler, because it would write them to `tuner.pkl`, and could not tell
+them about earlier attempts. The controller asks them instead.
+"""
 
 import os
 import time
 from collections.abc import Mapping
-from types import SimpleNamespace
 from typing import Any
 
 from ray import tune
 from ray.tune.experiment import Trial
-from ray.tune.schedulers import AsyncHyperBandScheduler, FIFOScheduler, TrialScheduler
 from ray.tune.search import Searcher
 
-from raylm.config.sweep import SchedulerConfig
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.controller import SweepController, TrialPlan
-from raylm.tuning.journal import SweepState, TrialReport
+from raylm.tuning.journal import TrialReport
 from raylm.tuning.trainable import SweepTrial
 from raylm.utils.cluster import set_default_variables
 
@@ -35,14 +37,14 @@ _TUNE_ENVIRONMENT = {
 
 
 def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *, concurrency: int) -> None:
-    """Runs trials until the controller has no more. data: prepared datasets by `data_key`."""
+    """Runs trials until the controller has no more. data: prepared datasets by `data_key`. Raises the error of a
+    searcher or scheduler."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
             tune_config=tune.TuneConfig(
                 search_alg=_PlanSearcher(controller),
-                scheduler=make_scheduler(controller.config.scheduler, controller.config.mode, controller.state),
                 num_samples=-1,
                 max_concurrent_trials=concurrency,
                 reuse_actors=True,
@@ -68,37 +70,8 @@ def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *
     for trial in controller.state.trials.values():
         if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
             free_placement_group(RunDir(controller.trial_dir(trial.number)))
-
-
-def make_scheduler(config: SchedulerConfig, mode: str, state: SweepState) -> TrialScheduler:
-    """Returns Ray Tune's scheduler, which also knows the trials that ended in earlier attempts."""
-    if config.name == "none":
-        return FIFOScheduler()
-    scheduler = AsyncHyperBandScheduler(
-        time_attr="progress",
-        metric="value",
-        mode=mode,
-        max_t=100,
-        grace_period=config.grace_percent,
-        reduction_factor=config.reduction_factor,
-        stop_last_trials=False,
-    )
-    idle_controller = SimpleNamespace(get_live_trials=list, search_alg=None)
-    for ended_trial in [trial for trial in state.trials.values() if trial.has_ended]:
-        trial = _PreviousTrial(ended_trial.number)
-        scheduler.on_trial_add(idle_controller, trial)
-        for report in ended_trial.reports:
-            result = {"progress": report.progress, "value": report.value}
-            if scheduler.on_trial_result(idle_controller, trial, result) == TrialScheduler.STOP:
-                break
-    return scheduler
-
-
-class _PreviousTrial:
-    """Represents a trial of an earlier attempt. Schedulers only use it as a key."""
-
-    def __init__(self, number: int) -> None:
-        self.trial_id = f"previous-{number}"
+    if controller.error is not None:
+        raise controller.error
 
 
 def _name_trial(trial: Trial) -> str:
@@ -112,9 +85,10 @@ class _PlanSearcher(Searcher):
         super().__init__()
         self._controller = controller
 
-    def suggest(self, trial_id: str) -> dict[str, TrialPlan] | str:
-        plan = self._controller.start_next_trial()
-        return Searcher.FINISHED if plan is None else {"trial": plan}
+    def suggest(self, trial_id: str) -> dict[str, TrialPlan] | str | None:
+        if plan := self._controller.start_next_trial():
+            return {"trial": plan}
+        return None if self._controller.has_more_trials() else Searcher.FINISHED  # after None, Tune asks again
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         """Does nothing, because the callback has recorded the end."""
@@ -127,16 +101,10 @@ class _PlanSearcher(Searcher):
 
 
 class _JournalCallback(tune.Callback):
-    """Records reports and ends of trials."""
+    """Records the ends of trials."""
 
     def __init__(self, controller: SweepController) -> None:
         self._controller = controller
-
-    def on_trial_result(
-        self, iteration: int, trials: list[Trial], trial: Trial, result: dict[str, Any], **_: Any
-    ) -> None:
-        if result.get("report"):
-            self._controller.record_report(trial.config["trial"].number, TrialReport(**result["report"]))
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **_: Any) -> None:
         failure = trial.last_result.get("failure", "")
@@ -159,13 +127,18 @@ class _JournalCallback(tune.Callback):
 
 
 class _SweepStopper(tune.Stopper):
-    """Stops all trials when the budget is used up or a signal stopped the sweep."""
+    """Records each report, and then stops the trial if the scheduler decides so. Stops all trials when the sweep is
+    over. Tune calls a stopper before its callbacks, so these would write a report only after the decision."""
 
     def __init__(self, controller: SweepController) -> None:
         self._controller = controller
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
-        return False
+        if not result.get("report"):
+            return False
+        number = result["config"]["trial"].number
+        self._controller.record_report(number, TrialReport(**result["report"]))
+        return not result["ended"] and self._controller.should_stop(number)
 
     def stop_all(self) -> bool:
         return self._controller.is_over()

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import Overrides, load_config, to_yaml
-from raylm.config.sweep import SweepConfig
+from raylm.config.sweep import SweepConfig, TuneObject
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
 from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
@@ -156,16 +156,19 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     original = load_config(SweepConfig, file)
     resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
     for name in SweepConfig.model_fields:
-        if name not in (*_MAY_CHANGE, "dir") and getattr(original, name) != getattr(resumed, name):
+        value = getattr(original, name)
+        if name not in (*_MAY_CHANGE, "dir") and value != getattr(resumed, name):
+            detail = f", which has {value}" if isinstance(value, TuneObject) else ""
             raise ConfigError(
                 f"{folder}: {name}",
-                "differs from the original configuration of the sweep.",
+                f"differs from the original configuration of the sweep{detail}.",
                 f"Restore it, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}.",
             )
     with lock_file(folder / MARKER):
         state = read_journal(folder)
-        # Relative paths in the configuration belong to the folder where the sweep was started.
-        with chdir(state.folder if Path(state.folder).is_dir() else "."):
+        # Relative paths in the configuration belong to the folder where the sweep was started. It is empty if the
+        # sweep has ended before its first attempt.
+        with chdir(state.folder if os.path.isdir(state.folder) else "."):
             checked = _check(resumed, folder, str(file))
             _write_config(folder, resumed)
             return _run(checked, str(file), retry_failed=retry_failed)
@@ -190,6 +193,10 @@ def _check(config: SweepConfig, sweep_dir: Path, source: str) -> _CheckedSweep:
     with _name_file_in_errors(source):
         trial_configs = TrialConfigs(config, sweep_dir)
         _check_urls(trial_configs.config)
+        if isinstance(config.scheduler, TuneObject):
+            from raylm.tuning.tune_scheduler import check_scheduler
+
+            check_scheduler(trial_configs)
         configs = trial_configs.check()
         return _CheckedSweep(trial_configs, Search(trial_configs), configs)
 

@@ -1,7 +1,8 @@
 """Search algorithms, which choose the hyperparameters of trials.
 
 Settings are a function of the seed, the number of the trial and the reports of other trials. So there is no state to
-save, and a resumed sweep chooses the same settings as one without interruption.
+save, and a resumed sweep chooses the same settings as one without interruption. tune_searcher.py does the same
+for a searcher of Ray Tune.
 """
 
 import random
@@ -12,37 +13,63 @@ from typing import TYPE_CHECKING, Any
 from pydantic import JsonValue
 
 from raylm.config.search_space import DimensionConfig
+from raylm.config.sweep import BudgetConfig, TuneObject
 from raylm.tuning.journal import SweepState, Trial
-from raylm.tuning.space import Settings, build_point, sample_point
+from raylm.tuning.space import Settings, build_grid, build_point, sample_point
 from raylm.tuning.trial_configs import TrialConfigs
 
 if TYPE_CHECKING:
     from optuna.trial import BaseTrial, FrozenTrial
+
+    from raylm.tuning.tune_searcher import TuneSearch
 
 
 class Search:
     """Chooses the settings of trials."""
 
     def __init__(self, trial_configs: TrialConfigs) -> None:
-        self._config = trial_configs.config
+        """Raises ConfigError if a searcher of Ray Tune cannot be used."""
+        config = trial_configs.config
+        self._config = config
         self._base = trial_configs.base_settings
-        self._points = trial_configs.build_grid() if self._config.search.name == "grid" else None
-        if self._points and self._config.scheduler.name != "none":
+        self._tune_search: TuneSearch | None = None
+        self._points: list[Settings] = [{}]
+        """All points of a grid search; for a random search, all combinations of its `grid_search` dimensions."""
+        self._max_trials: int | None = None
+        if isinstance(config.search, TuneObject):
+            from raylm.tuning import tune_searcher
+
+            self._tune_search = tune_searcher.TuneSearch(config.search, trial_configs)
+        elif config.search.name == "grid":
+            self._points = trial_configs.build_grid()
+            self._max_trials = len(self._points)
+        elif config.grid_keys:
+            self._points = build_grid({key: config.space[key] for key in config.grid_keys}, self._base)
+            if config.budget == BudgetConfig() or len(config.grid_keys) == len(config.space):
+                self._max_trials = len(self._points)
+        if config.scheduler.name != "none":
             # Schedulers compare a trial with earlier ones. They would never stop one if the trials got better in order.
-            random.Random(self._config.seed).shuffle(self._points)
+            random.Random(config.seed).shuffle(self._points)
 
     @property
     def num_trials(self) -> int | None:
         """Number of trials. None if it depends on time or tokens."""
-        limits = (self._config.budget.trials, len(self._points) if self._points else None)
-        return min((limit for limit in limits if limit is not None), default=None)
+        max_trials = self._tune_search.max_trials if self._tune_search else self._max_trials
+        return min((limit for limit in (self._config.budget.trials, max_trials) if limit is not None), default=None)
 
     def suggest(self, number: int, state: SweepState) -> Settings | None:
-        """Returns the settings of trial `number`, or None if there are no more. state: trials with smaller numbers."""
-        if self._points is not None:
-            return self._points[number] if number < len(self._points) else None
+        """Returns the settings of trial `number`. None if there are no more, or if a searcher of Ray Tune waits for
+        running trials. state: trials with smaller numbers."""
+        if self._tune_search:
+            return self._tune_search.suggest(number, state)
+        if self._max_trials is not None and number >= self._max_trials:
+            return None
+        point = self._points[number % len(self._points)]
+        if self._config.search.name == "grid":
+            return point
         if self._config.search.name == "random":
-            return sample_point(self._config.space, self._base, random.Random(f"{self._config.seed}:{number}"))
+            space = self._config.space | {key: (DimensionConfig(choice=(value,)),) for key, value in point.items()}
+            return sample_point(space, self._base, random.Random(f"{self._config.seed}:{number}"))
         return self._suggest_with_tpe(number, state)
 
     def _suggest_with_tpe(self, number: int, state: SweepState) -> Settings:
@@ -54,6 +81,7 @@ class Search:
         """
         import optuna
 
+        assert not isinstance(self._config.search, TuneObject)
         optuna.logging.set_verbosity(optuna.logging.ERROR)
         sampler = optuna.samplers.TPESampler(
             n_startup_trials=self._config.search.startup_trials,
@@ -74,9 +102,13 @@ class Search:
 
         def record(key: str, dimension: DimensionConfig) -> JsonValue:
             value = trial.settings[key]
-            params[_format_parameter_name(key, dimension)] = (
-                value if dimension.choice is None else dimension.choice.index(value)
-            )
+            name = _format_parameter_name(key, dimension)
+            if dimension.choice is not None:
+                params[name] = dimension.choice.index(value)
+            elif dimension.multiple_of:
+                params[name] = round(value / dimension.multiple_of)
+            else:
+                params[name] = value
             return value
 
         build_point(self._config.space, self._base, record)
@@ -99,6 +131,9 @@ def _choose(trial: "BaseTrial", key: str, dimension: DimensionConfig) -> JsonVal
     if dimension.choice is not None:
         return dimension.choice[trial.suggest_categorical(name, range(len(dimension.choice)))]
     low, high = dimension.bounds
+    if unit := dimension.multiple_of:  # Optuna's own `step` excludes `log`
+        factor = trial.suggest_int(name, round(low / unit), round(high / unit), log=dimension.is_logarithmic)
+        return dimension.quantize(factor * unit)
     if dimension.is_integer:
         return trial.suggest_int(name, int(low), int(high), log=dimension.is_logarithmic)
     return trial.suggest_float(name, low, high, log=dimension.is_logarithmic)

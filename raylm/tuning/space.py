@@ -1,5 +1,6 @@
 """Points of a sweep's search space: hyperparameters by dotted key. A dimension can depend on other settings."""
 
+import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -27,7 +28,7 @@ def sort_keys(space: Space) -> list[str]:
     sorted_keys: list[str] = []
     while len(sorted_keys) < len(space):
         waiting = [key for key in space if key not in sorted_keys]
-        ready = [key for key in waiting if not _find_dependencies(space[key]) & set(waiting)]
+        ready = [key for key in waiting if not find_dependencies(space[key]) & set(waiting)]
         if not ready:
             raise ConfigError(
                 f"space.{waiting[0]}", "has `when` conditions that depend on each other.", "Change one of them."
@@ -36,7 +37,8 @@ def sort_keys(space: Space) -> list[str]:
     return sorted_keys
 
 
-def _find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
+def find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
+    """Returns the keys of the settings that decide which values a setting can have."""
     keys = {key for dimension in alternatives for key in dimension.when}
     if any(dimension.suggested for dimension in alternatives):
         keys |= {OPTIMIZER_KEY, _METHOD_KEY, _OBJECTIVE_KEY}
@@ -96,16 +98,26 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
     """Returns a random point. edges: only uses the ends of ranges."""
 
     def choose(key: str, dimension: DimensionConfig) -> JsonValue:
-        if dimension.choice is not None:
-            return rng.choice(dimension.choice)
+        if dimension.values is not None:
+            return rng.choice(dimension.values)
         if edges:
             return rng.choice(dimension.bounds)
-        if dimension.kind == "integers":
-            low, high = dimension.bounds
-            return rng.randint(int(low), int(high))
+        if dimension.normal:
+            return dimension.quantize(float(f"{rng.gauss(*dimension.normal):.6g}"))
+        if dimension.is_integer:
+            return _sample_integer(dimension, rng)
         return _interpolate(dimension, rng.random())
 
     return build_point(space, base, choose)
+
+
+def _sample_integer(dimension: DimensionConfig, rng: random.Random) -> int:
+    """Returns a random integer with the distribution of Ray Tune's `qrandint` or `qlograndint`."""
+    unit = int(dimension.multiple_of or 1)
+    low, high = (int(end) // unit for end in dimension.bounds)
+    if dimension.is_logarithmic:
+        return unit * min(math.floor(low * ((high + 1) / low) ** rng.random()), high)
+    return unit * rng.randint(low, high)
 
 
 def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
@@ -127,8 +139,8 @@ def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
 
 
 def _list_grid_values(dimension: DimensionConfig) -> Sequence[JsonValue]:
-    if dimension.choice is not None:
-        return dimension.choice
+    if dimension.values is not None:
+        return dimension.values
     count = dimension.points or 2
     return list(dict.fromkeys(_interpolate(dimension, number / (count - 1)) for number in range(count)))
 
@@ -138,7 +150,7 @@ def _interpolate(dimension: DimensionConfig, fraction: float) -> float | int:
     low, high = dimension.bounds
     value = low * (high / low) ** fraction if dimension.is_logarithmic else low + fraction * (high - low)
     value = min(max(float(f"{value:.6g}"), low), high)
-    return round(value) if dimension.is_integer else value
+    return dimension.quantize(value)
 
 
 def format_settings(settings: Mapping[str, Any]) -> str:

@@ -4,6 +4,7 @@ Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if a
 Ray is imported in the functions, so importing this module takes no time.
 """
 
+import inspect
 import logging
 import signal
 import threading
@@ -215,6 +216,23 @@ def is_preempted() -> bool:
     if not get_train_fn_utils().is_distributed():  # Ray's local mode
         return False
     return get_train_context().preemption_context.preemption_info is not None
+
+
+# Ray Tune
+
+
+def read_tune_arguments(instance: object) -> dict[str, Any]:
+    """Returns the arguments of a searcher, a scheduler or one of their parts, as far as it keeps them in attributes of
+    the same name, with or without an underscore. Ray Tune has no public way to read them."""
+    attributes = {name.removeprefix("_"): value for name, value in getattr(instance, "__dict__", {}).items()}
+    bases = type(instance).__mro__
+    if any(base.__name__ == "AsyncHyperBandScheduler" for base in bases):
+        brackets = attributes["brackets"]
+        attributes["grace_period"], _ = brackets[0]._rungs[-1]
+        attributes["brackets"] = len(brackets)
+    constructors = filter(inspect.isfunction, (vars(base).get("__init__") for base in bases))
+    names = {name for constructor in constructors for name in inspect.signature(constructor).parameters}
+    return {name: value for name, value in attributes.items() if name in names}
 
 
 # Ray Serve

@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 
 from raylm.cli import parse
-from raylm.cli.training import sweep_overrides
 from raylm.config.load import load_config
-from raylm.config.sweep import SweepConfig
+from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.config.train import TrainConfig
 from tests.tiny import build_tiny_model
 
@@ -40,7 +39,7 @@ def test_a_documented_command_is_valid(page: str, line: str) -> None:
     if words[0] in ("train", "plan") and config.is_file():
         load_config(TrainConfig, str(config), options.overrides)
     elif words[0] == "sweep" and options.config and config.is_file():
-        load_config(SweepConfig, str(config), sweep_overrides(options.overrides))
+        load_config(SweepConfig, str(config), qualify_overrides(options.overrides))
     elif "examples/" in line:
         assert all((ROOT / word).exists() for word in words if word.startswith("examples/"))
 

@@ -12,8 +12,13 @@ from typing import Any
 import psutil
 import pytest
 import yaml
+from ray import tune
+from ray.tune.schedulers import ASHAScheduler
+from ray.tune.search import ConcurrencyLimiter
+from ray.tune.search.optuna import OptunaSearch
 
 import raylm
+from raylm.errors import ConfigError
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
 from tests.conftest import PAIRS, command_line
@@ -112,6 +117,38 @@ def test_asha_stops_what_lags_behind_and_frees_its_processes(sweep_file: Callabl
         assert max(taken) <= last.step + 1  # held there until the decision, which costs one step
     _, alive = psutil.wait_procs(list(seen), timeout=180)
     assert not alive
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_a_sweep_with_objects_of_ray_tune_is_resumed_with_them(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
+    """The last trial gets the searcher's third point, and is stopped because of the trials of the first attempt."""
+
+    class PausingScheduler(ASHAScheduler):
+        def on_trial_result(self, tune_controller: Any, trial: Any, result: dict[str, Any]) -> str:
+            if trial.config["optimizer.learning_rate"] == 3e-6:
+                return self.PAUSE
+            return super().on_trial_result(tune_controller, trial, result)
+
+    points = [{"optimizer.learning_rate": rate} for rate in (1e-2, 1e-6, 2e-6, 3e-6)]
+    objects = {
+        "search": ConcurrencyLimiter(OptunaSearch(points_to_evaluate=points), max_concurrent=1),
+        "scheduler": PausingScheduler(time_attr="step", grace_period=3, reduction_factor=4),
+    }
+    space = {"optimizer": {"learning_rate": tune.loguniform(1e-7, 1e-1)}}
+    folder = tmp_path / "sweep"
+    result = raylm.sweep(sweep_file(budget={"trials": 2}), {"space": space, "training.max_steps": 6, **objects})
+    assert result.states == {"finished": 1, "stopped": 1}
+    assert [event.number for event in read_journal(folder).events] == [0] * 5 + [1] * 4  # one at a time
+    with pytest.raises(ConfigError, match="scheduler: PausingScheduler pauses trials"):
+        raylm.sweep(resume=folder, overrides={"budget.trials": 5, **objects})
+    trials = list(read_journal(folder).trials.values())
+    assert [trial.settings for trial in trials] == points
+    assert [trial.state for trial in trials] == ["finished", "stopped", "stopped", "unfinished"]
+    assert [[report.step for report in trial.reports] for trial in trials[:3]] == [[3, 6], [3], [3]]
+    assert list(folder.rglob("tuner.pkl"))
+    files = [path for path in folder.rglob("*") if path.is_file()]
+    for name in (b"OptunaSearch", b"PausingScheduler"):
+        assert [path.name for path in files if name in path.read_bytes()] == ["sweep.yaml"]
 
 
 def test_ctrl_c_ends_a_sweep_that_can_go_on(sweep_file: Callable[..., Path], tmp_path: Path) -> None:

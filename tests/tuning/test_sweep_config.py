@@ -7,7 +7,7 @@ import yaml
 
 from raylm.config.load import load_config
 from raylm.config.search_space import DimensionConfig
-from raylm.config.sweep import SweepConfig
+from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
@@ -36,6 +36,22 @@ def test_a_written_configuration_can_be_loaded_again() -> None:
     assert config.set == {"training.max_steps": 3}
     text = yaml.safe_dump(config.model_dump(mode="json", exclude_unset=True))
     assert load_config(SweepConfig, yaml.safe_load(text)) == config
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ["training.max_steps=16", "budget.trials=2"],
+        {"training.max_steps": 16, "budget.trials": 2},
+        {"training": {"max_steps": 16}, "budget": {"trials": 2}},
+        {"set.training.max_steps": 16, "budget.trials": 2},
+    ],
+)
+def test_overrides_of_training_settings_apply_to_all_trials(overrides: Any) -> None:
+    source = {**GOOD, "set": {"training": {"max_steps": 3, "num_epochs": 2}}}
+    config = load_config(SweepConfig, source, qualify_overrides(overrides))
+    assert config.set == {"training.max_steps": 16, "training.num_epochs": 2}
+    assert config.budget.trials == 2
 
 
 def test_a_mapping_in_set_is_one_value() -> None:
@@ -86,6 +102,13 @@ def test_a_mapping_in_set_is_one_value() -> None:
         ({"space.a": {"choice": [1, 2, 1]}}, "choice: 1 is listed twice"),
         ({"space.a": {"choice": []}}, "choice has no values"),
         ({"space.a": {"uniform": [0, 1], "points": 3}}, "points is for search.name=grid, not random"),
+        ({"space.a": {"uniform": [0, 1], "multiple_of": 0.3}}, "uniform: 1 is not a multiple of 0.3"),
+        ({"space.a": {"integers": [0, 1], "multiple_of": 0.5}}, "integers needs an integer as multiple_of"),
+        ({"space.a": {"choice": [1], "multiple_of": 1}}, "multiple_of is not for choice"),
+        ({"space.a": {"normal": [0, 0]}}, "space.a.normal.1=0 is not valid"),
+        ({"space.a": {"normal": [0, 1]}, "search": "optuna"}, "search.name=optuna does not support normal"),
+        ({"space.a": {"grid_search": [1]}, "search": "optuna"}, "search.name=optuna does not support grid_search"),
+        ({"space.a": {"grid_search": [1], "when": {"b": 1}}}, "grid_search excludes `when`"),
         ({"search": "grid"}, "search.name=grid needs points for a range"),
         ({"budget": {}, "search": "random", "budget.trials": None}, "search.name=random needs a limit"),
         ({"scheduler": "ahsa"}, "scheduler.name='ahsa' is not valid"),

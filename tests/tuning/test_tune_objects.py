@@ -1,0 +1,173 @@
+"""Objects of Ray Tune in the configuration of a sweep: distributions are translated, and others are described."""
+
+import json
+import random
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import yaml
+from optuna.samplers import RandomSampler, TPESampler
+from ray import tune
+from ray.tune.schedulers import ASHAScheduler, FIFOScheduler
+from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter
+from ray.tune.search.optuna import OptunaSearch
+
+import raylm
+from raylm.config.load import load_config, to_yaml
+from raylm.config.sweep import SweepConfig
+from raylm.errors import ConfigError
+from raylm.tuning.journal import SweepState
+from raylm.tuning.run import MARKER, SWEEP_FILE
+from raylm.tuning.search import Search
+from raylm.tuning.space import sample_point
+from tests.tuning.simulation import RATE, SWEEP, make_trial_configs, write_events
+
+
+def load(**overrides: Any) -> SweepConfig:
+    return load_config(SweepConfig, SWEEP, overrides)
+
+
+def dump(config: SweepConfig) -> str:
+    return to_yaml(config.model_dump(mode="json", exclude_unset=True))
+
+
+@pytest.mark.parametrize(
+    ("distribution", "is_discrete"),
+    [
+        (tune.uniform(-1, 3), False),
+        (tune.loguniform(1e-5, 1e-1), False),
+        (tune.randn(2, 3), False),
+        (tune.qrandn(0.1, 3, 0.5), False),
+        (tune.quniform(0.1, 0.4, 0.1), True),
+        (tune.qloguniform(0.25, 1, 0.25), True),
+        (tune.randint(-1, 3), True),
+        (tune.randint(4, 5), True),
+        (tune.lograndint(1, 5), True),
+        (tune.qrandint(1, 4), True),
+        (tune.qrandint(3, 16, 4), True),
+        (tune.qlograndint(3, 18, 4), True),
+        (tune.choice(np.arange(3)), True),
+    ],
+)
+def test_random_values_have_the_distribution_of_ray_tune(distribution: Any, is_discrete: bool) -> None:
+    """Also after the space was written to a file. 0.06 is above the 99.8th percentile of the Kolmogorov distance."""
+    space = load_config(SweepConfig, yaml.safe_load(dump(load(space={"a": distribution})))).space
+    rng = random.Random(0)
+    values = np.sort([sample_point(space, {}, rng)["a"] for _ in range(1000)])
+    expected = np.sort(np.round(distribution.sample(size=20_000, random_state=0), 12))
+    ours, theirs = (np.searchsorted(sample, expected, "right") / len(sample) for sample in (values, expected))
+    assert np.abs(ours - theirs).max() < 0.06
+    assert values.dtype == expected.dtype
+    if is_discrete:
+        assert set(values) == set(expected)
+
+
+def test_a_space_can_be_nested_as_in_ray_tune() -> None:
+    nested = {
+        "optimizer": {"learning_rate": tune.uniform(0, 1), "options": {"beta": tune.grid_search(range(2))}},
+        "lora": tune.grid_search([{"rank": 4}]),
+    }
+    assert yaml.safe_load(dump(load(space=nested)))["space"] == {
+        RATE: [{"uniform": [0, 1]}],
+        "optimizer.options.beta": [{"grid_search": [0, 1]}],
+        "lora": [{"grid_search": [{"rank": 4}]}],
+    }
+
+
+def test_a_random_search_tries_each_combination_of_grid_values(tmp_path: Path) -> None:
+    grid = {"run.seed": tune.grid_search([1, 2]), "optimizer.name": tune.grid_search(["adamw", "lion"])}
+    space = {**grid, RATE: tune.uniform(0.1, 1)}
+    assert Search(make_trial_configs(tmp_path, space=space, budget={"trials": None})).num_trials == 4
+    assert Search(make_trial_configs(tmp_path, space=grid)).num_trials == 4
+    search = Search(make_trial_configs(tmp_path, space=space))
+    assert search.num_trials == 30
+    points = [search.suggest(number, SweepState()) or {} for number in range(8)]
+    combinations = [(1, "adamw"), (1, "lion"), (2, "adamw"), (2, "lion")]
+    assert [(point["run.seed"], point["optimizer.name"]) for point in points] == combinations * 2
+    assert len({point[RATE] for point in points}) == 8
+
+
+def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
+    space = {RATE: tune.qloguniform(0.1, 0.3, 0.1), "run.seed": tune.qrandint(4, 12, 4)}
+    search = Search(make_trial_configs(tmp_path, space=space, search={"name": "optuna", "startup_trials": 2}))
+    state = SweepState()
+    for number in range(4):
+        settings = search.suggest(number, state) or {}
+        assert settings[RATE] in (0.1, 0.2, 0.3)
+        assert settings["run.seed"] in (4, 8, 12)
+        state = write_events(tmp_path, number, [settings[RATE]], settings=settings, end="finished")
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ({"space.a": tune.sample_from(lambda config: 1)}, "space.a: tune.sample_from .* alternatives with `when`"),
+        ({"space.a": tune.choice([tune.uniform(0, 1), 2])}, "space.a.choice: cannot contain distributions"),
+        ({"space.a": [tune.uniform(0, 1), 0.99]}, "space.a: a list cannot contain distributions"),
+        ({"space.a": tune.randint(3, 3)}, "between 3 and 3 has no values"),
+        ({f"set.{RATE}": tune.uniform(0, 1)}, f"belongs to the search space. Set space.{RATE}"),
+        ({"base.run.seed": tune.grid_search([1])}, "belongs to the search space. Set space.run.seed"),
+        ({"search": FIFOScheduler()}, "search: needs a Searcher or BasicVariantGenerator of Ray Tune, not FIFO"),
+        ({"search": OptunaSearch(), "budget.trials": None}, "OptunaSearch needs a limit"),
+    ],
+)
+def test_what_cannot_be_translated_is_refused(overrides: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        load(**overrides)
+
+
+def make_objects() -> list[dict[str, object]]:
+    return [
+        {"search": OptunaSearch()},
+        {"search": OptunaSearch(seed=1)},
+        {"search": OptunaSearch(points_to_evaluate=[{RATE: 0.1}])},
+        {"search": OptunaSearch(sampler=RandomSampler())},
+        {"search": OptunaSearch(sampler=TPESampler())},
+        {"search": OptunaSearch(sampler=TPESampler(n_startup_trials=3))},
+        {"search": ConcurrencyLimiter(OptunaSearch(), 2)},
+        {"search": ConcurrencyLimiter(OptunaSearch(seed=1), 2)},
+        {"search": BasicVariantGenerator()},
+        {"scheduler": ASHAScheduler()},
+        {"scheduler": ASHAScheduler(grace_period=2)},
+        {"scheduler": ASHAScheduler(brackets=2)},
+    ]
+
+
+def test_objects_are_equal_if_their_classes_and_arguments_are() -> None:
+    configs = [load(**objects) for objects in make_objects()]
+    files = [load_config(SweepConfig, yaml.safe_load(dump(load(**objects)))) for objects in make_objects()]
+    assert [files.index(config) for config in configs] == list(range(len(configs)))
+
+
+def test_a_description_has_no_secrets() -> None:
+    class RemoteSearch(OptunaSearch):
+        def __init__(self, url: str, api_key: str) -> None:
+            super().__init__()
+            self.url = url
+            self.api_key = api_key
+
+    text = dump(load(search=RemoteSearch("https://me:hunter2@example.com/study", "hunter2")))
+    assert "example.com" in text
+    assert "hunter2" not in text
+
+
+def test_a_config_object_keeps_its_searcher_and_the_schema_has_only_sections() -> None:
+    searcher = OptunaSearch()
+    config = load_config(SweepConfig, load(search=searcher), {"seed": 1})
+    assert getattr(config.search, "instance", None) is searcher
+    schema = SweepConfig.model_json_schema()
+    assert "SearchConfig" in json.dumps(schema["properties"]["search"])
+    assert "TuneObject" not in json.dumps(schema)
+
+
+def test_resuming_needs_the_same_objects_and_training_settings(tmp_path: Path) -> None:
+    (tmp_path / MARKER).touch()
+    (tmp_path / SWEEP_FILE).write_text(dump(load(scheduler=ASHAScheduler(grace_period=2))))
+    with pytest.raises(ConfigError, match=r'does not store: .*grace_period=2.* overrides=\{"scheduler": AsyncHyper'):
+        raylm.sweep(resume=tmp_path)
+    with pytest.raises(ConfigError, match=r"scheduler: differs from .*, which has AsyncHyper.*grace_period=2"):
+        raylm.sweep(resume=tmp_path, overrides={"scheduler": ASHAScheduler(grace_period=3)})
+    with pytest.raises(ConfigError, match="set: differs from"):
+        raylm.sweep(resume=tmp_path, overrides={"training.max_steps": 16})
