@@ -132,7 +132,9 @@ def sweep(
 
     Args:
         config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-        overrides: Settings that replace those of `config`. With `resume`, they may change the budget.
+            `space`, `search` and `scheduler` accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
+        overrides: Settings that replace those of `config`. Training settings apply to all trials.
+            With `resume`, they may change the budget.
         resume: Folder of a sweep to continue, instead of `config`.
         retry_failed: With `resume`, also continues failed trials.
 
@@ -149,10 +151,11 @@ def sweep(
         result = raylm.sweep({"base": "run.yaml", "space": space, "budget.trials": 8})
         print(result.settings, result.trials_dataframe)
     """
-    from raylm.config.sweep import SweepConfig
+    from raylm.config.sweep import SweepConfig, qualify_overrides
     from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
+    overrides = qualify_overrides(overrides)
     if resume is not None:
         from raylm.tuning.run import resume_sweep
 
