@@ -36,6 +36,8 @@ def train(
     Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local Ray. Workers are always other
     processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a data frame, an
     Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
+    A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
+    (docs/training.md#functions-as-python-objects).
 
     Args:
         config: A YAML file, a mapping or a `TrainConfig`.

@@ -14,7 +14,6 @@ import sys
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import reduce
 from types import CodeType, FunctionType, MappingProxyType, ModuleType, NoneType
 from typing import Any
 
@@ -36,8 +35,14 @@ def is_installed(value: object) -> bool:
     module = sys.modules.get(getattr(value, "__module__", None) or owner.__module__)
     if module is None or not _is_installed_module(module):
         return False
-    names = (str(getattr(value, attribute, "")).split(".") for attribute in ("__qualname__", "__name__"))
-    return any(reduce(lambda parent, part: getattr(parent, part, None), name, module) is value for name in names)
+    names = (str(getattr(value, attribute, "")) for attribute in ("__qualname__", "__name__"))
+    return any(_look_up(module, name) is value for name in names)
+
+
+def _look_up(parent: object, dotted_name: str) -> object:
+    for name in dotted_name.split("."):
+        parent = getattr(parent, name, None)
+    return parent
 
 
 def _is_installed_module(module: ModuleType) -> bool:

@@ -195,7 +195,8 @@ def validate(section_class: type[BaseModel], name: str, value: object) -> object
     try:
         section_class.__pydantic_validator__.validate_assignment(section, name, value)
     except ValidationError as error:
-        return [(fault["type"], fault["loc"]) for fault in error.errors()]
+        if faults := [(fault["type"], fault["loc"]) for fault in error.errors() if fault["loc"]]:
+            return faults  # the others are from rules between settings
     except AttributeError:  # a rule between settings has read one without a default
         pass
     return getattr(section, name)
