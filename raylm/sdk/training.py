@@ -36,6 +36,8 @@ def train(
     Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local Ray. Workers are always other
     processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a data frame, an
     Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
+    A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
+    (docs/training.md#functions-as-python-objects).
 
     Args:
         config: A YAML file, a mapping or a `TrainConfig`.
@@ -132,7 +134,9 @@ def sweep(
 
     Args:
         config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-        overrides: Settings that replace those of `config`. With `resume`, they may change the budget.
+            `space`, `search` and `scheduler` accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
+        overrides: Settings that replace those of `config`. Training settings apply to all trials.
+            With `resume`, they may change the budget.
         resume: Folder of a sweep to continue, instead of `config`.
         retry_failed: With `resume`, also continues failed trials.
 
@@ -149,10 +153,11 @@ def sweep(
         result = raylm.sweep({"base": "run.yaml", "space": space, "budget.trials": 8})
         print(result.settings, result.trials_dataframe)
     """
-    from raylm.config.sweep import SweepConfig
+    from raylm.config.sweep import SweepConfig, qualify_overrides
     from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
+    overrides = qualify_overrides(overrides)
     if resume is not None:
         from raylm.tuning.run import resume_sweep
 
