@@ -18,7 +18,7 @@ from pydantic import (
     model_validator,
 )
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT, name_objects
 from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
@@ -187,7 +187,7 @@ class SweepConfig(BaseConfig):
         config = raylm.SweepConfig(base="run.yaml", space={"lora.rank": (ranks,)}, budget=raylm.BudgetConfig(trials=2))
     """
 
-    base: Location | dict[str, Any]
+    base: Location | Annotated[dict[str, Any], AfterValidator(name_objects)]
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""

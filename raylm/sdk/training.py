@@ -132,9 +132,9 @@ def sweep(
 
     Args:
         config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-            `space`, `search` and `scheduler` accept those of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
-        overrides: Settings that replace those of `config`. Training settings apply to all trials. With `resume`, they
-            may change the budget, and must have the sweep's searcher and scheduler if these are objects.
+            `space`, `search` and `scheduler` accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
+        overrides: Settings that replace those of `config`. Training settings apply to all trials.
+            With `resume`, they may change the budget.
         resume: Folder of a sweep to continue, instead of `config`.
         retry_failed: With `resume`, also continues failed trials.
 

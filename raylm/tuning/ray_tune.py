@@ -14,6 +14,7 @@ from ray import tune
 from ray.tune.experiment import Trial
 from ray.tune.search import Searcher
 
+from raylm.config.base import list_object_names
 from raylm.errors import last_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData
@@ -40,9 +41,10 @@ def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *
     """Runs trials until the controller has no more. data: prepared datasets by `data_key`. Raises the error of a
     searcher or scheduler."""
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
+    trainable = tune.with_parameters(SweepTrial, data=dict(data), objects=list_object_names(controller.config))
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
-            tune.with_resources(tune.with_parameters(SweepTrial, data=dict(data)), resources),
+            tune.with_resources(trainable, resources),
             tune_config=tune.TuneConfig(
                 search_alg=_PlanSearcher(controller),
                 num_samples=-1,
