@@ -268,7 +268,7 @@ def _list_alternatives(value: Any) -> list[Any]:
 
 def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:
     """Returns the space by dotted key. As in Ray Tune, a distribution can also be an item of a mapping, such as
-    `optimizer.options`, and a `grid_search` can list whole sections."""
+    `optimizer.kwargs`, and a `grid_search` can list whole sections."""
     if not isinstance(space, dict):
         return space
     flat: dict[str, Any] = {}

@@ -17,6 +17,7 @@ from ray.tune.search.optuna import OptunaSearch
 import raylm
 from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig
+from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.tuning.journal import SweepState
 from raylm.tuning.run import MARKER, SWEEP_FILE
@@ -66,12 +67,12 @@ def test_random_values_have_the_distribution_of_ray_tune(distribution: Any, is_d
 
 def test_a_space_can_be_nested_as_in_ray_tune() -> None:
     nested = {
-        "optimizer": {"learning_rate": tune.uniform(0, 1), "options": {"beta": tune.grid_search(range(2))}},
+        "optimizer": {"learning_rate": tune.uniform(0, 1), "kwargs": {"beta": tune.grid_search(range(2))}},
         "lora": tune.grid_search([{"rank": 4}]),
     }
     assert yaml.safe_load(dump(load(space=nested)))["space"] == {
         RATE: [{"uniform": [0, 1]}],
-        "optimizer.options.beta": [{"grid_search": [0, 1]}],
+        "optimizer.kwargs.beta": [{"grid_search": [0, 1]}],
         "lora": [{"grid_search": [{"rank": 4}]}],
     }
 
@@ -116,6 +117,13 @@ def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
 def test_what_cannot_be_translated_is_refused(overrides: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(**overrides)
+
+
+def test_datasets_of_a_space_are_paths() -> None:
+    with pytest.raises(ConfigError, match="a search space cannot have objects as datasets"):
+        raylm.sweep(SWEEP, {"space.data.train": tune.choice(["a.jsonl", [{"text": "a row"}]])})
+    for paths in (tune.choice(["a.jsonl"]), [tune.grid_search(["a.jsonl"])]):
+        assert not load_with_objects(SweepConfig, SWEEP, {"space.data.train": paths}).objects
 
 
 def make_objects() -> list[dict[str, object]]:

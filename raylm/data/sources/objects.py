@@ -155,12 +155,14 @@ class _ObjectFinder:
 
 
 def _contains_object(dimension: object) -> bool:
-    """Returns whether a part of a search space has an object. A list of mappings with `choice` has alternatives."""
+    """Returns whether a part of a search space has an object. A list of dimensions is no list of rows."""
     if find_object_type(dimension):
         return True
+    if hasattr(dimension, "categories"):  # tune.choice
+        return _contains_object(dimension.categories)
     if isinstance(dimension, Mapping):
         return any(map(_contains_object, dimension.values()))
     if not isinstance(dimension, list | tuple):
         return False
-    is_rows = is_data_object(dimension) and "choice" not in dimension[0]
+    is_rows = is_data_object(dimension) and dimension[0].keys().isdisjoint(("choice", "grid_search"))
     return is_rows or any(map(_contains_object, dimension))
