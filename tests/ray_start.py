@@ -1,10 +1,11 @@
-"""A cluster of one node that `ray start` has started, as an operator would."""
+"""A cluster on this machine that `ray start` has started, as an operator would: a head node, and more if needed."""
 
+import json
 import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,6 @@ from tests.waiting import wait_until
 
 BIN = Path(sys.executable).parent
 _AGENT_PORTS = ("dashboard-agent-listen-port", "dashboard-agent-grpc-port", "runtime-env-agent-port")
-_OTHER_PORTS = ("ray-client-server-port", "metrics-export-port")
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,9 @@ class HeadNode:
 
 
 @contextmanager
-def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
+def head_node(
+    *, num_cpus: int, labels: Mapping[str, str] | None = None, resources: Mapping[str, float] | None = None
+) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
     port = free_port()
     dashboard_port = free_port()
@@ -46,22 +48,48 @@ def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
         }
-        command = [str(BIN / "ray"), "start", "--head", "--block", "--disable-usage-stats", f"--num-cpus={num_cpus}"]
-        command += [f"--port={port}", f"--dashboard-port={dashboard_port}"]
-        command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, *_OTHER_PORTS)]
-        log = folder / "start.log"
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                command, stdout=output, stderr=output, env=environment | {"PYTHONUNBUFFERED": "1"}
-            )
+        options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
+        options += [f"--ray-client-server-port={free_port()}", *_describe_node(num_cpus, labels, resources)]
         head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
-        try:
-            wait_until(lambda: "--block" in log.read_text() or process.poll() is not None, "the head node has started")
-            assert process.poll() is None, log.read_text()
+        with _run_node(options, environment, log=folder / "start.log"):
             wait_until(lambda: _accepts_jobs(head), "the head node accepts jobs")
             yield head
-        finally:
-            _stop(process)
+
+
+@contextmanager
+def worker_node(
+    head: HeadNode,
+    *,
+    num_cpus: int,
+    labels: Mapping[str, str] | None = None,
+    resources: Mapping[str, float] | None = None,
+) -> Iterator[None]:
+    """Runs another node of the cluster of `head`. Its processes see the same files as those of the head node."""
+    options = [f"--address={head.address}", *_describe_node(num_cpus, labels, resources)]
+    options += ["--min-worker-port=0", "--max-worker-port=0"]  # any free port: the head node uses the default range
+    with long_temp_dir() as folder, _run_node(options, head.environment, log=folder / "start.log"):
+        yield
+
+
+def _describe_node(num_cpus: int, labels: Mapping[str, str] | None, resources: Mapping[str, float] | None) -> list[str]:
+    options = [f"--num-cpus={num_cpus}", f"--resources={json.dumps(dict(resources or {}))}"]
+    if labels:
+        options.append("--labels=" + ",".join(f"{name}={value}" for name, value in labels.items()))
+    return options
+
+
+@contextmanager
+def _run_node(options: list[str], environment: Mapping[str, str], *, log: Path) -> Iterator[None]:
+    command = [str(BIN / "ray"), "start", "--block", "--disable-usage-stats", *options]
+    command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, "metrics-export-port")]
+    with log.open("w") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=output, env={**environment, "PYTHONUNBUFFERED": "1"})
+    try:
+        wait_until(lambda: "--block" in log.read_text() or process.poll() is not None, "the node has started")
+        assert process.poll() is None, log.read_text()
+        yield
+    finally:
+        _stop(process)
 
 
 def _accepts_jobs(head: HeadNode) -> bool:
@@ -81,4 +109,4 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
         with suppress(psutil.NoSuchProcess):
             member.kill()
     process.wait()
-    wait_until(lambda: not any(map(is_running, members)), "the head node has ended")
+    wait_until(lambda: not any(map(is_running, members)), "the node has ended")
