@@ -15,7 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from raylm.config.limits import LimitsConfig
+from raylm.config.serving import LimitsConfig
 from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key

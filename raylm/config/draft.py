@@ -4,11 +4,12 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import Location
 from raylm.config.data import Sources
+from raylm.config.placement import ActorPlacementConfig
 
 
-class DistillDraftConfig(BaseConfig):
+class DistillDraftConfig(ActorPlacementConfig):
     """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding."""
 
     model: Location = Field(min_length=1)

@@ -6,6 +6,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 from raylm.config.data import EvalSources, SourceConfig, wrap_in_list, wrap_path_in_section
+from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
 
 HARNESS = "lm_eval:"
@@ -80,7 +81,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Maximum number of questions per task."""
 
 
-class EvaluateConfig(BaseConfig):
+class EvaluateConfig(ActorPlacementConfig):
     """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with."""
 
     model: Location = Field(min_length=1)
@@ -132,7 +133,7 @@ class EvaluateConfig(BaseConfig):
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Precision of the arithmetic, as `training.precision`."""
     num_replicas: int = Field(1, ge=1)
-    """Copies of the model that work in parallel, each on its own GPU if the cluster has enough."""
+    """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
     allow_code: bool = False
     """Allow tasks that run generated code, such as `humaneval`."""
     api_key_env: str = "OPENAI_API_KEY"

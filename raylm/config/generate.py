@@ -4,13 +4,14 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import Location
 from raylm.config.data import Sources, wrap_in_list
+from raylm.config.placement import ActorPlacementConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
-class GenerateConfig(BaseConfig):
+class GenerateConfig(ActorPlacementConfig):
     """Configuration of `raylm generate`: a model, prompts or datasets, and the output."""
 
     model: Location = Field(min_length=1)

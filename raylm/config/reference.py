@@ -19,6 +19,7 @@ from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import find_section_class
 from raylm.config.migration import describe_renaming, find_renamed_key
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS, WORKER_PLACEMENT_KEYS, NodeSelectionConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
@@ -58,7 +59,12 @@ class Setting:
 
 def iter_settings(config_class: type[BaseModel], prefix: str = "") -> Iterator[Setting]:
     """Yields all settings of a configuration in the order of the fields; a section comes before its own settings."""
-    for name, field in config_class.model_fields.items():
+    placement_keys = ACTOR_PLACEMENT_KEYS | WORKER_PLACEMENT_KEYS
+    if issubclass(config_class, NodeSelectionConfig):  # pydantic lists inherited fields first
+        fields = sorted(config_class.model_fields.items(), key=lambda item: item[0] in placement_keys)
+    else:
+        fields = list(config_class.model_fields.items())
+    for name, field in fields:
         key = f"{prefix}{name}"
         section_class = find_section_class(field.annotation)
         type_name = _format_type(field.annotation)

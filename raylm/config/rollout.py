@@ -2,14 +2,16 @@
 
 import os
 import shlex
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import Location
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
+from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
+from raylm.utils.placement import Demand
 
 _RESERVED_ENGINE_ARGS = {
     "model": "model.path",
@@ -22,8 +24,8 @@ _RESERVED_ENGINE_ARGS = {
 """Arguments of vLLM that `rollout.engine` cannot have -> what to set instead."""
 
 
-class RewardConfig(BaseConfig):
-    """A source of rewards."""
+class RewardConfig(ActorPlacementConfig):
+    """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
     path: Location = Field(min_length=1)
     """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder."""
@@ -41,6 +43,16 @@ class RewardConfig(BaseConfig):
         """Whether the source is a function, not a reward model."""
         return ":" in self.path and "://" not in self.path
 
+    @property
+    def reserved_gpus(self) -> float:
+        """GPUs of its process. A function has none."""
+        return 0.0 if self.is_function else self.num_gpus
+
+    def make_demand(self, where: str) -> Demand:
+        """Returns what its process needs of the cluster. where: the setting that lists it."""
+        remedy = f"Lower num_gpus of {self.path}, or select other nodes."
+        return Demand("reward source", 1, {"GPU": self.reserved_gpus}, self.placement, where, remedy)
+
 
 RewardSources = Annotated[
     tuple[Annotated[RewardConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
@@ -51,11 +63,12 @@ def _is_file(path: str) -> bool:
     return os.path.isfile(os.path.expanduser(path))
 
 
-class RolloutConfig(BaseConfig):
+class RolloutConfig(ActorPlacementConfig):
     """Rollouts that the model generates during online training (RLHF, RL with verifiable rewards), and their rewards
     (docs/online-training.md). With other objectives, only completions for `data.eval` are generated: their mean reward
     is `eval/reward` (docs/evaluation.md). There is no `top_p`, `top_k` or `min_p`, because training needs the
-    probabilities of the full distribution."""
+    probabilities of the full distribution. The placement options are for the engines, which by default run on the same
+    nodes as the workers."""
 
     rewards: RewardSources = ()
     """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
@@ -143,6 +156,12 @@ class RolloutConfig(BaseConfig):
         if not paths or self.is_command or self.is_remote:
             return ()
         return (paths,) if isinstance(paths, str) else paths
+
+    def inherit_nodes(self, parent: NodeSelectionConfig) -> Self:
+        """Returns a copy in which the engines and each reward source select the nodes of the parent, unless they select
+        their own."""
+        rewards = tuple(source.inherit_nodes(parent) for source in self.rewards)
+        return super().inherit_nodes(parent).model_copy(update={"rewards": rewards})
 
     @field_validator("agent")
     @classmethod

@@ -4,11 +4,12 @@ from typing import Annotated
 
 from pydantic import Field
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import Location
 from raylm.config.data import Sources
+from raylm.config.placement import ActorPlacementConfig
 
 
-class ScoreConfig(BaseConfig):
+class ScoreConfig(ActorPlacementConfig):
     """Configuration of `raylm score`: a reward model, datasets with completions, and the output."""
 
     model: Location = Field(min_length=1)
@@ -33,7 +34,7 @@ class ScoreConfig(BaseConfig):
     batch_size: int = Field(64, ge=1)
     """Rows that are sent to a replica at once."""
     num_replicas: int = Field(1, ge=1)
-    """Copies of the model that work in parallel, each on its own GPU if the cluster has enough."""
+    """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
     num_cpus: int = Field(1, ge=1)
     """CPUs per replica. Without GPU, also its number of threads."""
     cluster_address: str | None = None

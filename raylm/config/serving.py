@@ -2,16 +2,18 @@
 
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import Location, ValueT
 from raylm.config.data import wrap_in_list
-from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
+from raylm.config.placement import ActorPlacementConfig
 from raylm.config.speculative import SpeculationConfig
+from raylm.utils.placement import Placement, PlacementStrategy
 
 Count = Annotated[int, Field(ge=1)]
 
@@ -26,7 +28,50 @@ AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
-class ModelArgs(BaseConfig):
+class LimitsConfig(BaseConfig):
+    """Limits for requests that reach the engine (POST). Routes such as /v1/models and /metrics are not limited."""
+
+    max_concurrent: Count | None = None
+    """Maximum number of requests in the engine. Default: no limit, and the engine queues them."""
+    max_queue: Annotated[int, Field(ge=0)] | None = None
+    """Maximum number of requests that wait because of `max_concurrent`; further ones get status 429. Default:
+    `max_concurrent`."""
+    request_timeout_s: Annotated[float, Field(gt=0)] | None = None
+    """Maximum time in seconds from the arrival of a request to the end of its response, including the queue. After it,
+    the client gets status 504, or an error event if the response is a stream that has begun."""
+    max_request_mib: float = Field(16.0, gt=0)
+    """Maximum size of a request body in MiB; a larger one gets status 413."""
+    requests_per_minute: Count | None = None
+    """Maximum number of requests per minute for API keys without their own limit; further ones get status 429."""
+    tokens_per_minute: Count | None = None
+    """Maximum number of prompt and generated tokens per minute for API keys without their own limit; further requests
+    get status 429."""
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def read_none(cls, value: ValueT) -> ValueT | None:
+        return None if value == "none" else value
+
+    @model_validator(mode="after")
+    def check_queue(self) -> Self:
+        if self.max_queue is not None and self.max_concurrent is None:
+            raise ValueError("max_queue needs max_concurrent. Set both")
+        return self
+
+    @property
+    def max_waiting(self) -> int:
+        """Number of requests that may wait; 0 if `max_concurrent` is not set."""
+        if self.max_queue is not None:
+            return self.max_queue
+        return self.max_concurrent or 0
+
+    @property
+    def max_request_bytes(self) -> int:
+        """`max_request_mib` in bytes."""
+        return int(self.max_request_mib * 2**20)
+
+
+class ModelArgs(ActorPlacementConfig):
     """One model of the application: its name, engine and replicas."""
 
     model: Location = ""
@@ -59,7 +104,11 @@ class ModelArgs(BaseConfig):
     """CPUs per replica. Without GPU and with several replicas, also the number of compute threads of the engine."""
     num_gpus: float | Literal["auto"] = "auto"
     """GPUs per replica, on one node unless `engine.distributed_executor_backend` is `ray`. `auto`: one for each rank of
-    the engine (`engine.tensor_parallel_size`, …) if the cluster has GPUs, else 0."""
+    the engine (`engine.tensor_parallel_size`, …) if the matching nodes have GPUs or `accelerator_type` is set, else
+    0."""
+    placement_group_strategy: PlacementStrategy | None = None
+    """With `engine.distributed_executor_backend=ray`: how Ray distributes the ranks of a replica over nodes, as
+    `cluster.placement_strategy` of a training."""
     tool_call_parser: str = Field("auto", min_length=1)
     """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
     template if that is unambiguous (docs/serving.md)."""
@@ -104,6 +153,11 @@ class ModelArgs(BaseConfig):
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"num_replicas=[{self.min_replicas}, {self.max_replicas}] must be [min, max]")
         return self
+
+    @property
+    def placement(self) -> Placement:
+        """Placement of each replica."""
+        return replace(super().placement, strategy=self.placement_group_strategy or "PACK")
 
     @property
     def is_autoscaled(self) -> bool:

@@ -5,6 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
+from raylm.config.placement import WorkerPlacementConfig
 
 Attention = Literal[
     "auto",
@@ -72,7 +73,7 @@ class ModelConfig(BaseConfig):
     `auto` selects them only for models that need them."""
 
 
-class ClusterConfig(BaseConfig):
+class ClusterConfig(WorkerPlacementConfig):
     """Workers and resources of a run."""
 
     address: str | None = None
@@ -87,7 +88,8 @@ class ClusterConfig(BaseConfig):
     """CPUs per worker. Without GPU, also its number of threads. Default: 1 with GPU, otherwise an equal part of the
     cluster's CPUs."""
     use_gpu: bool | Literal["auto"] = "auto"
-    """Reserve one GPU per worker. `auto` does so if the cluster has enough GPUs."""
+    """Reserve one GPU per worker. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set.
+    Too few GPUs are an error, or a wait on a cluster that can grow."""
     start_timeout_s: float = Field(1800.0, gt=0)
     """Maximum time in seconds to wait for free resources, for example while other runs use them, or while an autoscaler
     starts nodes."""

@@ -7,6 +7,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from raylm.config.base import BaseConfig, Location, ValueT
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
+from raylm.config.placement import WorkerPlacementConfig
 from raylm.config.search_space import DottedSettings, Space
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
@@ -70,8 +71,8 @@ class BudgetConfig(BaseConfig):
     """Number of trained tokens."""
 
 
-class ResourcesConfig(BaseConfig):
-    """Resources of one trial."""
+class ResourcesConfig(WorkerPlacementConfig):
+    """Resources of one trial. The placement options replace those in `cluster` of the base."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
     """Number of training workers. Default: `cluster.num_workers` of the base."""
@@ -79,7 +80,7 @@ class ResourcesConfig(BaseConfig):
     """CPUs per worker. Without GPU, also its number of threads. Default: `cluster.cpus_per_worker` of the base, else 1.
     """
     gpus_per_worker: Annotated[float, Field(ge=0)] | None = None
-    """GPUs per worker. With a fraction such as 0.5, several trials share a GPU. Default: 1 if the cluster has GPUs."""
+    """GPUs per worker. With a fraction such as 0.5, several trials share a GPU. Default: 1 if the nodes have GPUs."""
 
     @model_validator(mode="after")
     def check_gpus(self) -> Self:

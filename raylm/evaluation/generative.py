@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.generate import GenerateConfig
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
@@ -27,6 +28,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.rollouts.scores import Score, Status, find_most_common_problem
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.files import write_atomically
+from raylm.utils.placement import find_shortage, list_nodes, raise_or_wait
 
 _UNSCORED = {
     Status.NO_OPINION: "without a reward",
@@ -141,6 +143,7 @@ def _generate(
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
         overwrite=overwrite,
+        **config.model_dump(include=ACTOR_PLACEMENT_KEYS),
     )
     run_generation(generate_config)
 
@@ -185,7 +188,10 @@ def score_with_rewards(
         if not completion.get("error")
     }
     with connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1):
-        rewards = CombinedRewards(RolloutConfig(rewards=task.rewards), markers)
+        rollout = RolloutConfig(rewards=task.rewards).inherit_nodes(config)
+        nodes = list_nodes()
+        raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)
+        rewards = CombinedRewards(rollout, markers)
         try:
             scores = [rating.score for (rating,) in rewards.score(list(groups.values()))]
         finally:

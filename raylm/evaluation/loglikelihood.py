@@ -53,12 +53,13 @@ class Likelihood:
 class LoglikelihoodScorer:
     """A model that scores rows and questions."""
 
-    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:
-        """files: files of all datasets."""
+    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile], *, needs_gpu: bool = False) -> None:
+        """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
         import torch
 
         self._config = config
         self._files = files
+        self._needs_gpu = needs_gpu
         self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
         self._module: LossModule | None = None
         self._run: Callable[[PackedBatch], Any] | None = None
@@ -66,11 +67,14 @@ class LoglikelihoodScorer:
     def load(self, folder: str, needs_chat: bool) -> None:
         """Loads a model in place of the previous one. needs_chat: whether a task needs the chat template.
 
-        Raises ModelError, if possible before reading the weights.
+        Raises ModelError, if possible before reading the weights, and ClusterError if the GPU cannot be used.
         """
         from raylm.objectives.load import freeze_model, load_checked
         from raylm.objectives.roles import make_command_model_use
+        from raylm.utils.device import check_gpu
 
+        if self._needs_gpu:
+            check_gpu("raylm evaluate")
         model_config = ModelConfig(path=folder)
         self.load_tokenizer(model_config, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)

@@ -21,6 +21,7 @@ from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.load import is_current_run_config, load_config
 from raylm.config.objective import ObjectiveConfig
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
@@ -69,6 +70,7 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
+from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
 
 logger = logging.getLogger(__name__)
 
@@ -332,7 +334,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
         fingerprint["input"]["questions"] = digest
     if job.task:
-        fingerprint["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
+        ignored: dict[str, Any] = {"data": True, "rewards": {"__all__": ACTOR_PLACEMENT_KEYS}}
+        fingerprint["settings"] |= job.task.model_dump(mode="json", exclude=ignored, exclude_defaults=True)
         if job.task.rewards:
             fingerprint["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards, "all")
     output = str(folder / f"{job.name}.jsonl")
@@ -366,17 +369,19 @@ def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> N
     only the end of a worker releases all memory.
     """
     files = [file for source in config.data for file in list_files([source])]
-    if config.num_replicas == 1 and _runs_on_this_cpu(config):
+    placement = config.placement
+    if config.num_replicas == 1 and not placement.selects_nodes and _runs_on_this_cpu(config):
         scorer = LoglikelihoodScorer(config, files)
         _score_models(pending_jobs, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return
     with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
-        use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
+        use_gpu = plan_replica_gpus(placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1)
+        nodes = placement.select(list_nodes())
         cpus = 1
-        if not use_gpu:
-            cpus = max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
-        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(LoglikelihoodScorer)
-        scorers = [replica.remote(config, files) for _ in range(config.num_replicas)]
+        if nodes and not use_gpu:
+            cpus = max(1, int(sum_resource(nodes, "CPU")) // len(nodes) // config.num_replicas)
+        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu), **placement.to_options())(LoglikelihoodScorer)
+        scorers = [replica.remote(config, files, needs_gpu=use_gpu) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:
             _score_models(

@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.base import BaseConfig
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_templates
 from raylm.utils.filesystem import format_path
@@ -32,6 +33,7 @@ _MAY_CHANGE = {
     "batch_size",
     "cluster_address",
     "kv_cache_gib",
+    *ACTOR_PLACEMENT_KEYS,
 }
 _ENGINE_MAY_CHANGE = {
     "max_num_seqs",

@@ -46,7 +46,7 @@ from raylm.models.rope import check_lengths
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.filesystem import get_scheme
-from raylm.utils.formatting import format_count
+from raylm.utils.placement import list_nodes, plan_replica_gpus
 
 if TYPE_CHECKING:
     from ray.data import ActorPoolStrategy, Dataset
@@ -200,7 +200,10 @@ def _generate_batches(
     import ray
 
     gpus = count_engine_gpus(config.engine)
-    use_gpu = has_gpus(ray.cluster_resources().get("GPU", 0), config)
+    placement = config.placement
+    use_gpu = plan_replica_gpus(
+        placement, list_nodes(), noun="engine", count=config.num_replicas, cpus=config.num_cpus, gpus=gpus
+    )
     warn_if_change_is_lost(folder, config.dtype, use_gpu=use_gpu)
     environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
     if not use_gpu:
@@ -219,6 +222,7 @@ def _generate_batches(
             num_gpus=gpus if use_gpu else 0,
             max_restarts=_MAX_ENGINE_RESTARTS,
             runtime_env={"env_vars": environment},
+            **placement.to_options(),
         )
     context = dataset.context
     context.enable_progress_bars = False
@@ -233,23 +237,6 @@ def _generate_batches(
     finally:
         if hasattr(stream, "close"):
             stream.close()
-
-
-def has_gpus(available: float, config: GenerateConfig) -> bool:
-    """Returns whether the engines run on GPUs. They run on CPUs if the cluster has no GPU.
-
-    Raises ConfigError if it has too few GPUs.
-    """
-    gpus_per_engine = count_engine_gpus(config.engine)
-    needed = config.num_replicas * gpus_per_engine
-    if 0 < available < needed:
-        raise ConfigError(
-            "num_replicas",
-            f"{format_count(config.num_replicas, 'engine')} with {format_count(gpus_per_engine, 'GPU')} each need "
-            f"{needed}, but the cluster has {available:g}.",
-            "Lower num_replicas or engine.tensor_parallel_size.",
-        )
-    return available >= needed
 
 
 def _explain_dead_engines(batches: Iterator[dict[str, Any]], model: str) -> Iterator[dict[str, Any]]:

@@ -33,6 +33,7 @@ from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.placement import list_nodes, plan_replica_gpus
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +101,10 @@ def _score_all(
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
-        use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
+        placement = config.placement
+        use_gpu = plan_replica_gpus(
+            placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=config.num_cpus, gpus=1
+        )
         dataset = read_unfinished_batches(
             files, result_log, batch_size=config.batch_size, max_rows=config.max_rows
         ).map_batches(
@@ -111,6 +115,7 @@ def _score_all(
             compute=ray.data.ActorPoolStrategy(size=config.num_replicas),
             num_cpus=config.num_cpus - READ_CPUS,
             num_gpus=int(use_gpu),
+            **placement.to_options(),
         )
         dataset.context.enable_progress_bars = False
         # One batch per block, so that each batch is logged as soon as it is scored.

@@ -141,7 +141,9 @@ class RolloutCollector:
             tokenizer = locate_tokenizer(config.model).load()
             self._engines = EnginePool(engines)
             markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
-            self._rewards = CombinedRewards(config.rollout, markers, run_dir=folder.parent)
+            self._rewards = CombinedRewards(
+                config.rollout.inherit_nodes(config.cluster), markers, run_dir=folder.parent
+            )
         max_ratio = config.rollout.max_unscored_ratio
         self._limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)

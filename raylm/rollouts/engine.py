@@ -122,6 +122,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
         max_concurrency=_MAX_CONCURRENCY,
         scheduling_strategy="DEFAULT",  # not on the resources of the worker that starts them
         runtime_env={"env_vars": environment},
+        **config.rollout.inherit_nodes(config.cluster).placement.to_options(),
     )(RolloutEngine)
     fraction = gpu_fraction if use_gpu else None
     return [actor.remote(config, gpu_fraction=fraction, run_dir=run_dir) for _ in range(config.rollout.num_engines)]

@@ -340,7 +340,7 @@ class ScorerPool:
             self._has_failed_to_load = False
             if all(process.load_problem for process in self._processes):
                 self._start()
-        limit = _MAX_PROCESSES if self._source.is_function else 1
+        limit = _MAX_PROCESSES if self._source.is_function and not self._source.resources else 1
         ray.wait([self._loaded])
         with ThreadPoolExecutor(limit) as pool:
             calls = [pool.submit(self._score_group, group, state) for group in groups]
@@ -363,8 +363,8 @@ class ScorerPool:
     def _start(self) -> None:
         import ray
 
-        num_gpus = 0 if self._source.is_function else self._source.num_gpus
-        actor = ray.remote(num_cpus=0, num_gpus=num_gpus)(_ScorerActor).remote()
+        options = self._source.placement.to_options()
+        actor = ray.remote(num_cpus=0, num_gpus=self._source.reserved_gpus, **options)(_ScorerActor).remote()
         self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
         process = _Process(actor, self._loaded)
         self._processes.append(process)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.engine import count_engine_gpus, spans_nodes
@@ -120,6 +121,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
 
     args = model.args
     num_gpus = model.num_gpus
+    placement = args.placement
     options: dict[str, Any] = {"num_replicas": args.num_replicas}
     if args.is_autoscaled:
         scaling = {key: getattr(args, key) for key in ("min_replicas", "max_replicas", "downscale_delay_s")}
@@ -127,11 +129,13 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         # One replica starts even if the minimum is 0, so that a model that does not load fails at deployment.
         options = {"autoscaling_config": {**scaling, "initial_replicas": max(args.min_replicas, 1)}}
     if num_gpus and spans_nodes(args.engine):
-        # The engine's ranks are actors with one GPU each: the first on the replica's node, the others on as few nodes
-        # as possible.
-        other_ranks = [{"GPU": 1}] * (count_engine_gpus(args.engine) - 1)
-        options["placement_group_bundles"] = [{"CPU": args.num_cpus, "GPU": 1}, *other_ranks]
-        options["placement_group_strategy"] = "PACK"
+        # The engine's ranks are actors with one GPU each. The first one is on the replica's node.
+        own_bundle = {"CPU": args.num_cpus, "GPU": 1, **placement.bundle}
+        rank_bundle = {"GPU": 1, **replace(placement, resources={}).bundle}
+        options["placement_group_bundles"] = [own_bundle, *[rank_bundle] * (count_engine_gpus(args.engine) - 1)]
+        options["placement_group_strategy"] = placement.strategy
+        if args.label_selector:
+            options["placement_group_bundle_label_selector"] = [args.label_selector]  # Serve uses it for all bundles
         num_gpus = 0
     environment = make_replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
     deployment = serve.deployment(
@@ -141,6 +145,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
             "num_cpus": args.num_cpus,
             "num_gpus": num_gpus,
             "runtime_env": {"env_vars": environment},
+            **placement.to_options(),
         },
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
         graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,

@@ -4,19 +4,20 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 
-from raylm.config.engine import spans_nodes
+from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
-from raylm.errors import ClusterError, ModelError, ServingError
+from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
 from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import describe_template_mismatch
-from raylm.utils.formatting import format_count
 from raylm.utils.imports import load_function
+from raylm.utils.placement import Demand, Node, find_shortage, raise_or_wait
 
 logger = logging.getLogger(__name__)
 
@@ -76,27 +77,33 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
         )
 
 
-def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Mapping[str, float]]) -> None:
-    """Raises ClusterError if the cluster is too small for the initial replicas, even if nothing else runs on it.
+def check_placement_group(args: ModelArgs, num_gpus: float) -> None:
+    """Raises ConfigError for a `placement_group_strategy` of replicas that have no placement group."""
+    if args.placement_group_strategy and not (num_gpus and spans_nodes(args.engine)):
+        problem = "applies only to replicas on GPUs with engine.distributed_executor_backend=ray."
+        raise ConfigError("placement_group_strategy", problem, "Remove it.")
 
-    models: each with the number of GPUs of one replica. nodes: resources of each node.
+
+def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Node]) -> None:
+    """Raises ClusterError if the matching nodes are too small for the initial replicas, even if nothing else runs on
+    them. On a cluster that can grow, logs a warning instead.
+
+    models: each with the number of GPUs of one replica.
     """
-    for resource in ("CPU", "GPU"):
-        demands = [(args, float(args.num_cpus) if resource == "CPU" else num_gpus) for args, num_gpus in models]
-        needed = sum(max(args.min_replicas, 1) * demand for args, demand in demands)
-        node_capacities = [node.get(resource, 0) for node in nodes]
-        total = sum(node_capacities)
-        largest = max(node_capacities)
-        if needed > total:
-            problem = f"the replicas need {format_count(needed, resource)}, but the cluster has {total:g}."
-            raise ClusterError("num_replicas", problem, f"Use fewer replicas, or set num_{resource.lower()}s.")
-        for args, demand in demands:
-            if demand > largest and not (resource == "GPU" and spans_nodes(args.engine)):
-                problem = f"a replica needs {format_count(demand, resource)}, but no node has more than {largest:g}."
-                remedy = "Set engine.distributed_executor_backend=ray, which spreads the engine's ranks over nodes."
-                if resource == "CPU":
-                    remedy = "Lower it."
-                raise ClusterError(f"num_{resource.lower()}s", problem, remedy)
+    demands = []
+    for args, num_gpus in models:
+        count = max(args.min_replicas, 1)
+        remedy = "Use fewer replicas, or set num_cpus or num_gpus."
+        resources = {"CPU": args.num_cpus, "GPU": num_gpus}
+        if num_gpus and spans_nodes(args.engine):
+            ranks = count_engine_gpus(args.engine)
+            placement = replace(args.placement, resources={})  # only the replica itself reserves them
+            demands.append(Demand("rank", count * ranks, {"GPU": 1}, placement, "num_replicas", remedy, ranks))
+            del resources["GPU"]
+        elif num_gpus > 1:
+            remedy += " engine.distributed_executor_backend=ray spreads the ranks of an engine over nodes."
+        demands.append(Demand("replica", count, resources, args.placement, "num_replicas", remedy))
+    raise_or_wait(find_shortage(demands, nodes), nodes)
 
 
 def check_tls(cert_file: str, key_file: str) -> None:

@@ -27,6 +27,7 @@ from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_e
 from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
 from raylm.utils.formatting import join_names
+from raylm.utils.placement import list_nodes
 from raylm.utils.ray_internals import read_started_cluster_address
 
 logger = logging.getLogger(__name__)
@@ -205,7 +206,7 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
 
 
 def _check_code_on_nodes(plan: ServePlan) -> None:
-    """Raises ServingError if a node has another version of the files of a `record_filter`.
+    """Raises ServingError if a node of its replicas has another version of the files of a `record_filter`.
 
     Replicas read those of their node, so they would run other code than the plan's. A missing file is reported by the
     replica that needs it.
@@ -215,7 +216,9 @@ def _check_code_on_nodes(plan: ServePlan) -> None:
     if not paths:
         return
     expected = _fingerprint_files(paths)
-    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes()}
+    nodes = list_nodes()
+    used = {node.id for model in plan.models if model.args.record_filter for node in model.args.placement.select(nodes)}
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes() if node["NodeID"] in used}
     for node, fingerprints in call_on_nodes(addresses, _fingerprint_files, paths).items():
         for path, fingerprint in fingerprints.items():
             if fingerprint != expected[path]:

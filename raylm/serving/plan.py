@@ -11,7 +11,7 @@ import logging
 import os
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -29,10 +29,19 @@ from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
-from raylm.serving.checks import check_cluster, check_quantization, check_servable_model, check_tls, warn_about_model
+from raylm.serving.checks import (
+    check_cluster,
+    check_placement_group,
+    check_quantization,
+    check_servable_model,
+    check_tls,
+    warn_about_model,
+)
 from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, is_pooling
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
+from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
+from raylm.utils.ray_internals import detect_gpu_type
 from raylm.utils.urls import LOOPBACK
 from raylm.version import __version__
 
@@ -107,30 +116,27 @@ class ServePlan(BaseConfig):
         return {"host": self.config.host, "port": self.config.port, "gateway": self.has_gateway, "models": models}
 
 
-def plan_server(
-    config: ServeConfig, nodes: Sequence[Mapping[str, float]] | None = None, *, may_grow: bool = False
-) -> ServePlan:
+def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may_grow: bool = False) -> ServePlan:
     """Resolves and checks a configuration.
 
     Raises ConfigError, ModelError, ServingError or ClusterError. Their message names the entry of `models`.
 
-    nodes: resources of each node of the cluster, by default those of the connected Ray, else of this machine.
+    nodes: of the cluster, by default those of the connected Ray, else of this machine.
     may_grow: whether the cluster may get more nodes, so that the replicas do not have to fit yet.
     """
     if nodes is None:
-        nodes = list_node_resources()
+        nodes = _list_serving_nodes()
     admission = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
     warn_if_open(admission, config.host)
     entries = split_models(config)
     has_gateway = _needs_gateway(config, entries, admission)
-    has_gpus = any(node.get("GPU") for node in nodes)
     replica_admission = None if has_gateway else admission
     models = []
     for index, entry in enumerate(entries):
         with _name_entry_in_errors(config, index, entry):
-            models.append(_plan_model(entry, replica_admission, has_gpus, is_alone=len(entries) == 1))
+            models.append(_plan_model(entry, replica_admission, nodes, is_alone=len(entries) == 1))
     if not may_grow:
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
     resolved = config.model_copy(update={"model": "", "name": None, "aliases": [], "models": entries})
@@ -143,13 +149,16 @@ def warn_if_open(admission: AdmissionSettings, host: str) -> None:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
 
 
-def list_node_resources() -> list[dict[str, float]]:
-    """Returns the resources of each node of the connected Ray, else of this machine, where a local Ray would start."""
+def _list_serving_nodes() -> list[Node]:
+    """Returns the nodes of the connected Ray, else this machine, where a local Ray would start."""
     import ray
 
     if ray.is_initialized():
-        return [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    return [{"CPU": os.cpu_count() or 1, "GPU": _count_gpus()}]
+        return list_nodes()
+    resources = {"CPU": os.cpu_count() or 1, "GPU": _count_gpus()}
+    if resources["GPU"] and (gpu_type := detect_gpu_type()):
+        return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {"ray.io/accelerator-type": gpu_type})]
+    return [Node(resources)]
 
 
 def _count_gpus() -> int:
@@ -230,7 +239,7 @@ def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None
 
 
 def _plan_model(
-    entry: ModelArgs, admission: AdmissionSettings | None, has_gpus: bool, *, is_alone: bool
+    entry: ModelArgs, admission: AdmissionSettings | None, nodes: Sequence[Node], *, is_alone: bool
 ) -> PlannedModel:
     """Checks and plans one model. admission: for its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
@@ -239,10 +248,11 @@ def _plan_model(
     warn_about_model(entry, folder)
     if entry.num_gpus != "auto":
         num_gpus = float(entry.num_gpus)
-    elif has_gpus:
+    elif should_use_gpus(entry.placement, nodes, noun="replica", setting="num_gpus"):
         num_gpus = float(count_engine_gpus(entry.engine))
     else:
         num_gpus = 0.0
+    check_placement_group(entry, num_gpus)
     check_quantization(entry.model, folder, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0)
     if num_gpus == 0:

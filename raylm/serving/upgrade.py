@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.limits import LimitsConfig
-from raylm.config.serving import ModelArgs, ServeConfig
+from raylm.config.serving import LimitsConfig, ModelArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan

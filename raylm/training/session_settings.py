@@ -8,6 +8,7 @@ from typing import Any
 from raylm.config.data import find_object_type
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, PAIRS, PROMPTS, SUPERVISED
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.rollout import RolloutConfig
 from raylm.config.search_space import flatten_overrides
 from raylm.config.train import TrainConfig
@@ -54,7 +55,7 @@ _UNUSED = (
     "training.micro_batch_size",
 )
 """Settings that select and order the rows of `raylm train`. A session that continues a run may have them."""
-_ENGINE_SETTINGS = ("temperature", "max_tokens", "num_engines", "engine")
+_ENGINE_SETTINGS = ("temperature", "max_tokens", "num_engines", "engine", *ACTOR_PLACEMENT_KEYS)
 """Keys of section `rollout` that a session uses."""
 
 

@@ -1,14 +1,18 @@
 """Resources of a sweep: how many trials run at a time, and whether the cluster can run one at all."""
 
 import os
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError
-from raylm.training.launch.nodes import Resources, count_worker_slots
+from raylm.errors import ClusterError, ConfigError
+from raylm.training.launch.nodes import Resources, list_rollout_demands, resolve_use_gpu
 from raylm.utils.formatting import format_count
+from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 
 DATA_CPUS = 1
 """CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""
@@ -35,48 +39,51 @@ def plan_resources(
     configs: Sequence[TrainConfig],
     resources_config: ResourcesConfig,
     concurrency: int | Literal["auto"],
-    nodes: Sequence[Mapping[str, float]],
+    nodes: Sequence[Node],
 ) -> tuple[Resources, int]:
     """Returns the resources of the largest trial, and the number of trials that run at a time.
 
     configs: training configurations of the trials.
-    nodes: resources of each node of the cluster.
-    Raises ClusterError if the cluster cannot run a single trial, or not as many at a time as `max_concurrent_trials`.
+    Raises ClusterError if the matching nodes cannot run a single trial, or not as many at a time as
+    `max_concurrent_trials`. On a cluster that can grow, this is a warning, because the trials wait for nodes. Raises
+    ConfigError if the trials select different nodes.
     """
-    total_cpus = int(sum(node.get("CPU", 0) for node in nodes))
-    total_gpus = sum(node.get("GPU", 0) for node in nodes)
+    cluster = configs[0].cluster
+    if any(config.cluster.placement != cluster.placement for config in configs):
+        raise ConfigError("space", "changes the placement of trials.", "Set it for all trials, in resources.")
     workers, cpus = _find_largest_trial(configs)
-    use_gpu = configs[0].cluster.use_gpu
-    if resources_config.gpus_per_worker is not None:
-        gpus = resources_config.gpus_per_worker
-    elif use_gpu is True or (use_gpu == "auto" and total_gpus >= workers):
-        gpus = 1.0
-    else:
-        gpus = 0.0
-    cpus_per_trial = workers * cpus + DATA_CPUS
-    # A worker runs on one node, and a fraction of a GPU is on one GPU.
-    slots = sum(count_worker_slots(node, cpus, gpus) for node in nodes)
-    max_trials = min(total_cpus // cpus_per_trial, slots // workers)
-    if max_trials < 1:
-        raise ClusterError(
-            "resources",
-            f"a trial needs {DATA_CPUS} CPU for its data and {format_count(workers, 'worker')} with "
-            f"{format_count(cpus, 'CPU')} and {format_count(gpus, 'GPU')} each. "
-            f"The cluster has {format_count(total_cpus, 'CPU')} and {format_count(total_gpus, 'GPU')}, "
-            f"and its nodes can run {format_count(slots, 'such worker')}.",
-            "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS.",
-        )
-    if concurrency != "auto" and concurrency > max_trials:
-        raise ClusterError(
+    gpus = resources_config.gpus_per_worker
+    if gpus is None:
+        gpus = float(resolve_use_gpu(cluster, nodes))
+    resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)
+    find_trial_shortage = partial(_find_trial_shortage, configs[0], resources, nodes)
+    shortage = find_trial_shortage(1)
+    counts = range(1, int(sum_resource(nodes, "CPU")) + 1)
+    max_trials = max(1, bisect_left(counts, True, key=lambda count: find_trial_shortage(count) is not None))
+    num_trials = max_trials if concurrency == "auto" else concurrency
+    if not shortage and num_trials > max_trials:
+        shortage = ClusterError(
             "max_concurrent_trials",
             f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
             f"Set max_concurrent_trials={max_trials}, or lower resources.",
         )
-    num_trials = max_trials if concurrency == "auto" else concurrency
-    resources = Resources(
-        workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus, shares_nodes=num_trials > 1
-    )
-    return resources, num_trials
+    raise_or_wait(shortage, nodes)
+    return replace(resources, shares_nodes=num_trials > 1), num_trials
+
+
+def _find_trial_shortage(
+    config: TrainConfig, resources: Resources, nodes: Sequence[Node], num_trials: int
+) -> ClusterError | None:
+    """Returns an error if so many trials cannot run at a time, with their data, engines and reward sources."""
+    workers = resources.num_workers
+    assert isinstance(workers, int)
+    remedy = "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS."
+    demands = [
+        Demand("worker", workers, resources.per_worker, config.cluster.placement, "resources", remedy, workers),
+        Demand("data task", 1, {"CPU": DATA_CPUS}, Placement(), "resources", remedy),
+        *list_rollout_demands(config, resources),
+    ]
+    return find_shortage([replace(demand, count=num_trials * demand.count) for demand in demands], nodes)
 
 
 def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:

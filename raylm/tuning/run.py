@@ -27,6 +27,7 @@ from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
 from raylm.utils.cluster import connect_to_ray, is_local, is_ray_job
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
+from raylm.utils.placement import list_nodes
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -224,10 +225,10 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
     num_cpus = count_local_cpus(checked.configs, config.max_concurrent_trials) if is_local(address) else 1
     with closing(Journal(trial_configs.sweep_dir)) as journal:
         with (
-            connect_to_ray(address, num_cpus=num_cpus) as ray,
+            connect_to_ray(address, num_cpus=num_cpus),
             work_folder(trial_configs.sweep_dir / "copied-rows") as scratch,
         ):
-            nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+            nodes = list_nodes()
             with _name_file_in_errors(source):
                 resources, concurrency = plan_resources(
                     checked.configs, config.resources, config.max_concurrent_trials, nodes

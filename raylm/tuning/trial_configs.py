@@ -14,6 +14,7 @@ from typing import Any
 from raylm.config.base import flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
+from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
@@ -167,6 +168,8 @@ class TrialConfigs:
             managed["checkpoint.interval_minutes"] = None
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
+        placement = resources.model_dump(include=WORKER_PLACEMENT_KEYS, exclude_defaults=True)
+        managed |= {f"cluster.{name}": value for name, value in placement.items()}
         if resources.gpus_per_worker is not None:
             managed["cluster.use_gpu"] = resources.gpus_per_worker > 0
         try:

@@ -14,8 +14,11 @@ _PEAK_S = 0.2
 """Minimum time for measuring each matrix size."""
 
 
-def check_gpu() -> None:
-    """Raises ClusterError if PyTorch cannot use the GPU that Ray has given to this process."""
+def check_gpu(where: str, alternative: str = "") -> None:
+    """Raises ClusterError if PyTorch cannot use the GPU that Ray has given to this process.
+
+    alternative: a sentence that says how to run without a GPU.
+    """
     if torch.cuda.is_available():
         return
     problem = f"PyTorch {torch.__version__} cannot use the GPU of this worker."
@@ -23,7 +26,7 @@ def check_gpu() -> None:
         remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: from version 580 on for CUDA 13."
     else:
         remedy = "It is the build for CPUs: run `make setup` on a machine with a GPU, on all nodes."
-    raise ClusterError("cluster.use_gpu", problem, f"{remedy} Or set cluster.use_gpu=false.")
+    raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
 
 
 def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:

@@ -28,7 +28,13 @@ if TYPE_CHECKING:
 
 _STARTING_STATES = ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState")
 """States of Ray Train's controller in which it waits for workers."""
-_REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
+_REPLICA_OPTIONS = (
+    "ray_actor_options",
+    "placement_group_bundles",
+    "placement_group_strategy",
+    "placement_group_bundle_label_selector",
+    "max_replicas_per_node",
+)
 
 # While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
 # request /health need a response instead: with this header, Ray responds with 408 after two seconds, and HAProxy
@@ -150,6 +156,28 @@ def write_to_cluster(key: bytes, value: bytes) -> None:
     _internal_kv_put(key, value, overwrite=True, namespace=b"raylm")
 
 
+def describe_selector_problem(selector: dict[str, str]) -> str | None:
+    """Returns why Ray would refuse a label selector, or None. Ray itself checks it only when a process starts."""
+    from ray._private.label_utils import validate_label_selector
+
+    return validate_label_selector(selector)
+
+
+def matches_labels(labels: Mapping[str, str], selector: Mapping[str, str]) -> bool:
+    """Returns whether Ray's scheduler accepts a node with these labels for a label selector."""
+    from ray._raylet import node_labels_match_selector
+
+    return bool(node_labels_match_selector(dict(labels), dict(selector)))
+
+
+def detect_gpu_type() -> str | None:
+    """Returns the `accelerator_type` that Ray would detect on this machine. Ray has it only after its start."""
+    from ray._private.accelerators import get_accelerator_manager_for_resource
+
+    manager = get_accelerator_manager_for_resource("GPU")
+    return manager.get_current_node_accelerator_type() if manager else None
+
+
 # Ray Train
 
 
@@ -167,6 +195,27 @@ def make_trainer_class(*, without_callbacks: Collection[str]) -> "type[TorchTrai
             """Installs no handler."""
 
     return Trainer
+
+
+def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int], int]) -> None:
+    """Makes an elastic trainer call `limit` with the number of workers that it would start, and use the result.
+
+    Ray Train counts the workers that fit on all nodes, whatever the label selector and the placement strategy are. It
+    would then wait forever for workers that it cannot place.
+    """
+    from ray.train.v2._internal.execution.scaling_policy import ElasticScalingPolicy
+
+    class LimitedPolicy(ElasticScalingPolicy):
+        def _count_possible_workers(self, reserved_resources: Any) -> int:
+            return limit(super()._count_possible_workers(reserved_resources))
+
+    run_controller = trainer._initialize_and_run_controller
+    policy = LimitedPolicy(trainer.scaling_config)
+
+    def run_with_policy(**arguments: Any) -> Any:
+        return run_controller(**{**arguments, "scaling_policy": policy})
+
+    vars(trainer)["_initialize_and_run_controller"] = run_with_policy
 
 
 def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallback":

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.draft import DistillDraftConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
@@ -33,6 +34,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.locks import lock_file
+from raylm.utils.placement import list_nodes, plan_replica_gpus
 from raylm.weights.draft_model import check_separable_layers, keep_layers, select_evenly
 
 if TYPE_CHECKING:
@@ -222,6 +224,7 @@ def _generate_rows(config: DistillDraftConfig) -> list[dict[str, Any]]:
         kv_cache_gib=config.kv_cache_gib,
         num_replicas=config.num_replicas,
         cluster_address=config.cluster_address,
+        **config.model_dump(include=ACTOR_PLACEMENT_KEYS),
     )
     logger.info("Generating completions with %s", config.model)
     run_generation(generation)
@@ -262,7 +265,12 @@ def _make_train_config(
         "training": {"max_steps": config.steps, "global_batch_size": 4},
         "optimizer": {"learning_rate": config.learning_rate},
         "schedule": {"warmup_steps": min(config.steps // 20, 50)},
-        "cluster": {"address": config.cluster_address},
+        "cluster": {
+            "address": config.cluster_address,
+            "accelerator_type": config.accelerator_type,
+            "label_selector": config.label_selector,
+            "resources_per_worker": config.resources,
+        },
     }
     return load_config(TrainConfig, tree, config.train)
 
@@ -271,7 +279,7 @@ def _measure(
     ray: ModuleType, config: DistillDraftConfig, model: str, prompts: Sequence[Sequence[int]], draft: str | None = None
 ) -> _Measurement:
     """Generates completions for the prompts in a new process, with speculative decoding if there is a draft."""
-    use_gpu = ray.cluster_resources().get("GPU", 0) >= 1
+    use_gpu = plan_replica_gpus(config.placement, list_nodes(), noun="engine", count=1, cpus=1, gpus=1)
     environment = make_engine_environment(config.kv_cache_gib, {}, use_gpu=use_gpu)
     if not use_gpu:
         # As in serving. Ray's default would be the number of CPUs of the task.
@@ -282,6 +290,7 @@ def _measure(
         max_calls=1,  # a closed engine leaves state behind in its process
         max_retries=0,
         runtime_env={"env_vars": environment},
+        **config.placement.to_options(),
     )(_generate_and_time)
     return ray.get(task.remote(config, model, prompts, draft, use_gpu))
 

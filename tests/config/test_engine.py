@@ -11,6 +11,7 @@ from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.serving.plan import plan_server
+from raylm.utils.placement import Node
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}
 
@@ -32,7 +33,7 @@ def test_secrets_are_refused_wherever_arguments_are_written_to_files(
     with pytest.raises(ConfigError, match=message):
         raylm.generate({"model": "m", "prompts": ["a"], "output": str(tmp_path / "a.jsonl"), "engine": engine})
     with pytest.raises(ConfigError, match=message):
-        plan_server(load_config(ServeConfig, {"model": "org/m", "engine": engine}), [{"CPU": 8}])
+        plan_server(load_config(ServeConfig, {"model": "org/m", "engine": engine}), [Node({"CPU": 8})])
     files = {"old": "old.jsonl", "new": "new.jsonl", "model": "judge"}
     with pytest.raises(ConfigError, match=rf"options.extra_body.{path}: looks like a secret"):
         raylm.judge({**files, "options": {"extra_body": engine}})

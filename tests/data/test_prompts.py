@@ -23,7 +23,6 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import derive_seed, make_sampling_params
 from raylm.errors import ConfigError
 from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
-from raylm.inference.generate import has_gpus
 from raylm.inference.progress import ProgressLogger
 from raylm.models.tokenizer import load_tokenizer
 from tests.data.support import rows_of, table_of
@@ -261,17 +260,6 @@ def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
     with pytest.raises(ValueError, match="Exceeds the limit") as caught:
         reader.load('{"text": "a", "id": ' + "9" * 5000 + "}")
     assert "cannot be processed: ValueError: Exceeds the limit" in str(as_row_problem(caught.value))
-
-
-@pytest.mark.parametrize("available", [0, 1, 3, 4])
-def test_a_cluster_with_too_few_gpus_is_not_taken_for_one_without(available: int) -> None:
-    given = {"model": "m", "prompts": ["a"], "num_replicas": 2, "engine": {"tensor_parallel_size": 2}}
-    config = GenerateConfig.model_validate(given)
-    if available in (0, 4):
-        assert has_gpus(available, config) == (available == 4)
-    else:
-        with pytest.raises(ConfigError, match=f"2 engines with 2 GPUs each need 4, but the cluster has {available}"):
-            has_gpus(available, config)
 
 
 def test_what_is_nearly_a_setting_is_no_prompt() -> None:

@@ -182,7 +182,7 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
         ({"model.path": "./absent"}, ModelError, "there is no such file or folder"),
         ({"data.max_seq_len": 512}, ModelError, "512 is above the maximum context"),
         ({"cluster.num_workers": 2, "cluster.cpus_per_worker": 9}, ClusterError, "need 19 CPUs, the cluster has 6"),
-        ({"cluster.use_gpu": True}, ClusterError, "1 GPU needed, the cluster has 0"),
+        ({"cluster.use_gpu": True}, ClusterError, "1 worker needs 1 GPU, but the cluster has 0"),
         ({"training.method": "lora", "lora.target_modules": ["W_pack"]}, ModelError, "match no linear module"),
         ({"training.resume": "/absent/step-1"}, CheckpointError, "there is no such checkpoint"),
     ],

@@ -27,6 +27,7 @@ from raylm.inference.result_log import ResultLog
 from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapter_store
 from raylm.serving.plan import plan_server
+from raylm.utils.placement import Node
 from tests.serving.lora.support import build_adapter
 
 COMMIT = "a" * 40
@@ -193,7 +194,7 @@ def fingerprint_training(settings: dict[str, Any]) -> Any:
 
 def fingerprint_server(settings: dict[str, Any]) -> Any:
     """A replica loads another version of an adapter without a restart."""
-    [model] = plan_server(load_config(ServeConfig, settings), [{"CPU": 2}]).models
+    [model] = plan_server(load_config(ServeConfig, settings), [Node({"CPU": 2})]).models
     root = open_adapter_store(model.args)
     return model.version, root and root.read_version("polite")
 

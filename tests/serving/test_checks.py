@@ -24,12 +24,18 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
+from raylm.utils.placement import Node
 from tests.ports import free_port
 
-TWO_CORES = [{"CPU": 2.0}]
+TWO_CORES = [Node({"CPU": 2.0})]
+TWO_TEAMS = [
+    Node({"CPU": 8, "GPU": 1}, {"team": "a"}),
+    Node({"CPU": 8, "GPU": 2, "accelerator_type:L4": 1, "disk": 1}, {"team": "b"}),
+]
+SPANNING = {"tensor_parallel_size": 2, "distributed_executor_backend": "ray"}
 
 
-def plan(nodes: list[dict[str, float]] = TWO_CORES, **settings: Any) -> ServePlan:
+def plan(nodes: list[Node] = TWO_CORES, **settings: Any) -> ServePlan:
     return plan_server(ServeConfig.model_validate(settings), nodes)
 
 
@@ -117,14 +123,24 @@ def test_a_port_in_use_is_refused() -> None:
     ("settings", "nodes", "message"),
     [
         ({"num_replicas": 2}, TWO_CORES, None),
-        ({"num_replicas": 3}, TWO_CORES, "the replicas need 3 CPUs, but the cluster has 2"),
-        ({"num_gpus": 1}, TWO_CORES, "the replicas need 1 GPU, but the cluster has 0"),
+        ({"num_replicas": 3}, TWO_CORES, "3 replicas need 3 CPUs, but the cluster has 2"),
+        ({"num_gpus": 1}, TWO_CORES, "1 replica needs 1 GPU, but the cluster has 0"),
         ({"num_replicas": [0, 8]}, TWO_CORES, None),
-        ({"engine": {"tensor_parallel_size": 8}}, [{"CPU": 8, "GPU": 4}, {"CPU": 2, "GPU": 8}], None),
+        ({"engine": {"tensor_parallel_size": 8}}, [Node({"CPU": 8, "GPU": 4}), Node({"CPU": 2, "GPU": 8})], None),
         (
             {"engine": {"tensor_parallel_size": 6, "pipeline_parallel_size": 2}},
-            [{"CPU": 8, "GPU": 4}, {"CPU": 2, "GPU": 8}],
-            r"a replica needs 12 GPUs, but no node has more than 8.*backend=ray",
+            [Node({"CPU": 8, "GPU": 4}), Node({"CPU": 2, "GPU": 8})],
+            r"no space for 1 replica with 1 CPU and 12 GPUs each.*backend=ray",
+        ),
+        ({"num_replicas": 3}, TWO_TEAMS, None),
+        ({"num_replicas": 2, "label_selector": {"team": "b"}}, TWO_TEAMS, None),
+        ({"num_replicas": 3, "label_selector": {"team": "b"}}, TWO_TEAMS, "3 GPUs, but the nodes with .* have 2"),
+        ({"accelerator_type": "H100"}, TWO_TEAMS, "replicas: no node matches accelerator_type=H100"),
+        ({"engine": SPANNING, "placement_group_strategy": "STRICT_SPREAD"}, TWO_TEAMS, None),
+        (
+            {"engine": SPANNING, "num_replicas": 2, "placement_group_strategy": "STRICT_SPREAD"},
+            [*TWO_TEAMS[:1], Node({"CPU": 8, "GPU": 3})],
+            "4 ranks",
         ),
     ],
 )
@@ -143,11 +159,26 @@ def test_serve_can_deploy_before_the_nodes_of_the_replicas_exist(ray_cluster: An
 
 def test_ranks_that_are_actors_may_be_on_several_nodes() -> None:
     wide = {"tensor_parallel_size": 6, "pipeline_parallel_size": 2, "distributed_executor_backend": "ray"}
-    [model] = plan([{"CPU": 8, "GPU": 4}, {"CPU": 2, "GPU": 8}], model="org/m", num_cpus=3, engine=wide).models
+    [model] = plan(
+        [Node({"CPU": 8, "GPU": 4}), Node({"CPU": 2, "GPU": 8})], model="org/m", num_cpus=3, engine=wide
+    ).models
     options = _make_model_deployment(EngineReplica, model)._replica_config
     assert options.placement_group_bundles == [{"CPU": 3, "GPU": 1}, *[{"GPU": 1}] * 11]
     assert options.placement_group_strategy == "PACK"
     assert options.ray_actor_options["num_gpus"] == 0  # the ranks have them
+
+
+def test_all_ranks_of_a_replica_get_its_placement() -> None:
+    placement: dict[str, Any] = {"accelerator_type": "L4", "label_selector": {"team": "b"}, "resources": {"disk": 1}}
+    [model] = plan(TWO_TEAMS, model="org/m", engine=SPANNING, placement_group_strategy="SPREAD", **placement).models
+    options = _make_model_deployment(EngineReplica, model)._replica_config
+    rank = {"GPU": 1, "accelerator_type:L4": 0.001}
+    assert options.placement_group_bundles == [{"CPU": 1, "disk": 1, **rank}, rank]
+    assert options.placement_group_bundle_label_selector == [{"team": "b"}] * 2
+    assert options.placement_group_strategy == "SPREAD"
+    assert placement.items() <= options.ray_actor_options.items()
+    with pytest.raises(ConfigError, match="placement_group_strategy: applies only to replicas on GPUs with"):
+        plan(TWO_TEAMS, model="org/m", placement_group_strategy="SPREAD")
 
 
 @pytest.mark.parametrize(
@@ -162,7 +193,7 @@ def test_ranks_that_are_actors_may_be_on_several_nodes() -> None:
     ],
 )
 def test_a_replica_has_a_gpu_for_each_rank_of_its_engine(settings: dict[str, Any], gpus: float) -> None:
-    assert plan([{"CPU": 2, "GPU": 8}], model="org/m", **settings).models[0].num_gpus == gpus
+    assert plan([Node({"CPU": 2, "GPU": 8})], model="org/m", **settings).models[0].num_gpus == gpus
 
 
 def test_several_replicas_do_not_bind_to_the_same_cores() -> None:

@@ -34,6 +34,7 @@ from raylm.serving.deploy import (
 )
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import Revision
+from raylm.utils.placement import Node
 from tests.conftest import engine_processes
 from tests.ports import free_port
 from tests.serving.lora.support import build_adapter
@@ -44,7 +45,7 @@ TOKENS = 48
 
 
 def plan(**settings: Any) -> ServePlan:
-    return plan_server(load_config(ServeConfig, settings), [{"CPU": 8}])
+    return plan_server(load_config(ServeConfig, settings), [Node({"CPU": 8})])
 
 
 def test_without_a_cluster_the_error_says_how_to_start_one(
@@ -97,10 +98,10 @@ def test_what_is_recorded_is_found_from_any_folder(
     monkeypatch.chdir("/")
     revision = Revision(1, "", stored, has_key=True)
     assert revision.describes(found)
-    again = plan_server(revision.load_config({}), [{"CPU": 8}])
+    again = plan_server(revision.load_config({}), [Node({"CPU": 8})])
     assert again == found
     (tmp_path / "key").write_text("other")
-    assert again.admission != plan_server(revision.load_config({}), [{"CPU": 8}]).admission
+    assert again.admission != plan_server(revision.load_config({}), [Node({"CPU": 8})]).admission
     stored["config"]["chat_page"] = False  # stored by another version of raylm
     with pytest.raises(ConfigError, match="unknown key chat_page"):
         revision.load_config({})

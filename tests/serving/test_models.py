@@ -16,6 +16,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import compute_replica_version, make_deployment_name, plan_server, split_models
+from raylm.utils.placement import Node
 
 
 def args(*models: dict[str, Any], **shared: Any) -> ServeConfig:
@@ -133,7 +134,7 @@ def test_the_faulty_entry_is_named(served_model_dir: Path, tmp_path: Path) -> No
     ],
 )
 def test_a_gateway_is_there_when_it_is_needed(config: dict[str, Any], needed: bool) -> None:
-    assert plan_server(ServeConfig.model_validate(config), [{"CPU": 2}]).has_gateway is needed
+    assert plan_server(ServeConfig.model_validate(config), [Node({"CPU": 2})]).has_gateway is needed
 
 
 def test_aliases_are_served_names_of_the_engine() -> None:

@@ -17,6 +17,7 @@ from raylm.serving.revisions import add_revision
 from raylm.serving.running_plan import _add_key_from_environment
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.imports import load_function
+from raylm.utils.placement import Node
 from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
@@ -48,7 +49,7 @@ def config_of(command: str | dict[str, Any]) -> ServeConfig:
 
 
 def plan_of(command: str | dict[str, Any]) -> ServePlan:
-    return plan_server(config_of(command), [{"CPU": 8}])
+    return plan_server(config_of(command), [Node({"CPU": 8})])
 
 
 def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
@@ -171,7 +172,7 @@ def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> 
 
     def roll_back(words: list[str]) -> None:
         changes = parse_overrides(ServeConfig, words)
-        plan = plan_server(revision.load_config(changes), [{"CPU": 8}])
+        plan = plan_server(revision.load_config(changes), [Node({"CPU": 8})])
         check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, list_explicit_overrides(changes))
 
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the recording.*the filter"):

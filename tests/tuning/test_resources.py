@@ -7,9 +7,10 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError
+from raylm.errors import ClusterError, ConfigError
 from raylm.training.launch.nodes import Resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
+from raylm.utils.placement import Node
 
 
 def config(**cluster: Any) -> TrainConfig:
@@ -20,18 +21,40 @@ def config(**cluster: Any) -> TrainConfig:
 
 
 def test_the_number_of_parallel_trials_leaves_one_cpu_each_for_data() -> None:
-    planned = plan_resources([config(num_workers=2, cpus_per_worker=1)], ResourcesConfig(), "auto", [{"CPU": 10.0}])
+    planned = plan_resources(
+        [config(num_workers=2, cpus_per_worker=1)], ResourcesConfig(), "auto", [Node({"CPU": 10.0})]
+    )
     assert planned == (Resources(2, 1, False, threads=1, shares_nodes=True), 3)
 
 
 def test_trials_with_fractions_of_gpus_share_them() -> None:
-    nodes = [{"CPU": 16.0, "GPU": 1.0}]
+    nodes = [Node({"CPU": 16.0, "GPU": 1.0})]
     half = plan_resources([config()], ResourcesConfig(gpus_per_worker=0.5), "auto", nodes)
     assert half == (Resources(1, 1, True, gpus_per_worker=0.5, threads=1, shares_nodes=True), 2)
     whole = plan_resources([config()], ResourcesConfig(), "auto", nodes)
     assert whole == (Resources(1, 1, True, threads=1), 1)
     none = plan_resources([config()], ResourcesConfig(gpus_per_worker=0), "auto", nodes)
     assert none == (Resources(1, 1, False, threads=1, shares_nodes=True), 8)
+
+
+def test_trials_count_only_the_matching_nodes() -> None:
+    nodes = [Node({"CPU": 32, "GPU": 3}, {"team": "a"}), Node({"CPU": 32, "GPU": 5}, {"team": "b"})]
+
+    def count_trials(**cluster: Any) -> int:
+        return plan_resources([config(**cluster)], ResourcesConfig(), "auto", nodes)[1]
+
+    assert count_trials(num_workers=2) == 4
+    assert count_trials(num_workers=2, placement_strategy="STRICT_PACK") == 3
+    assert count_trials(num_workers=2, label_selector={"team": "b"}) == 2
+    with pytest.raises(ClusterError, match="4 workers need 4 GPUs, but the nodes with label_selector={team: a} have 3"):
+        count_trials(num_workers=4, label_selector={"team": "a"})  # and not on CPUs
+    with pytest.raises(ConfigError, match="space: changes the placement of trials"):
+        plan_resources([config(), config(label_selector={"team": "a"})], ResourcesConfig(), "auto", nodes)
+
+
+def test_trials_leave_gpus_for_their_engines() -> None:
+    online = load_config(TrainConfig, config(), {"objective.name": "grpo", "rollout.rewards": "r.py:f"})
+    assert plan_resources([online], ResourcesConfig(), "auto", [Node({"CPU": 32, "GPU": 5})])[1] == 2
 
 
 @pytest.mark.parametrize(
@@ -41,15 +64,15 @@ def test_trials_with_fractions_of_gpus_share_them() -> None:
             {"num_workers": 4},
             {},
             "auto",
-            "a trial needs 1 CPU for its data and 4 workers with 1 CPU and 0 GPUs each. The cluster has 4 CPUs",
+            "4 workers and 1 data task need 5 CPUs, but the cluster has 4",
         ),
         (
             {"cpus_per_worker": 3},
             {},
             "auto",
-            "1 worker with 3 CPUs and 0 GPUs each. .* can run 0 such workers",
+            "no space for 1 worker with 3 CPUs each: the cluster has 2 nodes with 2 CPUs",
         ),
-        ({}, {"gpus_per_worker": 1}, "auto", "1 worker with 1 CPU and 1 GPU each"),
+        ({}, {"gpus_per_worker": 1}, "auto", "1 worker needs 1 GPU, but the cluster has 0"),
         ({}, {}, 3, "the cluster can only run 2 trials at a time, not 3. Set max_concurrent_trials=2"),
     ],
 )
@@ -57,7 +80,9 @@ def test_requests_that_the_cluster_can_never_meet_are_rejected(
     cluster: dict[str, Any], section: dict[str, Any], concurrency: Any, message: str
 ) -> None:
     with pytest.raises(ClusterError, match=message):
-        plan_resources([config(**cluster)], ResourcesConfig(**section), concurrency, [{"CPU": 2.0}, {"CPU": 2.0}])
+        plan_resources(
+            [config(**cluster)], ResourcesConfig(**section), concurrency, [Node({"CPU": 2.0}), Node({"CPU": 2.0})]
+        )
 
 
 def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytest.MonkeyPatch) -> None:

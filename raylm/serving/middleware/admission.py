@@ -13,8 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.limits import LimitsConfig
-from raylm.config.serving import ServeArgs
+from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (

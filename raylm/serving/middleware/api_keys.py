@@ -16,7 +16,7 @@ from typing import Annotated, Self
 from pydantic import Field, JsonValue, ValidationError, model_validator
 
 from raylm.config.base import BaseConfig
-from raylm.config.limits import Positive
+from raylm.config.serving import Count
 from raylm.errors import ServingError
 
 KEY_VARIABLE = "VLLM_API_KEY"
@@ -130,8 +130,8 @@ class _KeyEntry(BaseConfig):
     name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")
     key: Annotated[str, Field(min_length=1)] | None = None
     sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
-    requests_per_minute: Positive | None = None
-    tokens_per_minute: Positive | None = None
+    requests_per_minute: Count | None = None
+    tokens_per_minute: Count | None = None
     record: bool = False
 
     @model_validator(mode="after")

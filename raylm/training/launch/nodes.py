@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from importlib import metadata
 
 from raylm.config.engine import count_engine_gpus
+from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
@@ -20,11 +21,19 @@ from raylm.training.job import NodeShare
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.utils.formatting import format_count, join_names
+from raylm.utils.placement import (
+    Demand,
+    Node,
+    Placement,
+    find_shortage,
+    list_nodes,
+    raise_or_wait,
+    should_use_gpus,
+    sum_resource,
+)
 
 logger = logging.getLogger(__name__)
 
-NODE_GROUP = "ray.io/node-group"
-"""Label that KubeRay and `ray up` give to nodes. Clusters with this label may have an autoscaler."""
 _WORKER_GPU_FRACTION = 0.55
 """GPUs of a worker that shares its GPU with an engine."""
 _CONNECT_S = 20
@@ -50,7 +59,7 @@ class Resources:
 
     @property
     def per_worker(self) -> dict[str, float]:
-        """Resources of a worker, by Ray's names."""
+        """CPUs and GPUs of a worker, by Ray's names."""
         if self.use_gpu:
             return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
         return {"CPU": self.cpus_per_worker}
@@ -67,28 +76,20 @@ class Resources:
 def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     """Plans the resources of the workers on the connected cluster. Raises ClusterError if they do not fit, or if their
     nodes do not see the run directory."""
-    import ray
-
-    nodes = [node for node in ray.nodes() if node["Alive"]]
-    can_grow = any(node["Labels"].get(NODE_GROUP) for node in nodes)
-    resources = plan_resources(config, [node["Resources"] for node in nodes], can_grow=can_grow)
+    nodes = list_nodes()
+    resources = plan_resources(config, nodes)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
         # Its threads still use all cores. A worker that reserved them would make a second session wait forever.
         resources = replace(resources, cpus_per_worker=1)
-    if can_grow and config.cluster.use_gpu == "auto" and not resources.use_gpu:
-        logger.warning(
-            "the cluster has too few GPUs now, so the model is trained on CPUs; to wait for GPU nodes, set "
-            "cluster.use_gpu=true"
-        )
     gpus = resources.gpus_per_worker if resources.use_gpu else 0
     if gpus and config.rollout:
         owner = "GPUs of their own" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
         logger.info("%s get %s", format_count(config.rollout.num_engines, "engine"), owner)
-    hosts = {
-        node["NodeID"]: node["NodeManagerHostname"]
-        for node in list_other_nodes()
-        if count_worker_slots(node["Resources"], resources.cpus_per_worker, gpus)
-    }
+    used = {node.id for node in config.cluster.placement.select(nodes) if node.count_slots(resources.per_worker)}
+    for demand in list_rollout_demands(config, resources):
+        if demand.placement.selects_nodes:
+            used |= {node.id for node in demand.placement.select(nodes) if node.count_slots(demand.resources)}
+    hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in used}
     check_nodes(config, hosts)
     # Nodes that join later are checked by their workers.
     if not run.uri:
@@ -165,57 +166,102 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
     return [path for path in paths if os.path.exists(path)]  # others are URLs, hub ids or patterns
 
 
-def plan_resources(config: TrainConfig, nodes: Sequence[Mapping[str, float]], *, can_grow: bool = False) -> Resources:
-    """Returns the resources of the workers. One CPU of the cluster stays free for the data.
+def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
+    """Returns the resources of the workers on the nodes that they select. One CPU of the cluster stays free for the
+    data.
 
-    nodes: resources of each node by name. can_grow: whether an autoscaler may start further nodes; then missing
-    resources are no error, because the run waits for them. Raises ClusterError if the nodes have no space for the
-    minimum number of workers.
+    Raises ClusterError if there is no space for the minimum number of workers, or for engines and reward sources. On a
+    cluster that can grow, this is a warning, because the run waits for nodes.
     """
     cluster = config.cluster
-    minimum = cluster.min_workers
-    maximum = cluster.max_workers
-    cpus = int(sum(node.get("CPU", 0) for node in nodes))
-    gpus = int(sum(node.get("GPU", 0) for node in nodes))
-    workers = format_count(minimum, "worker")
-    use_gpu = gpus >= minimum if cluster.use_gpu == "auto" else cluster.use_gpu
-    if use_gpu and gpus < minimum and not can_grow:
-        raise ClusterError(
-            "cluster.num_workers",
-            f"{workers} with a GPU each: {format_count(minimum, 'GPU')} needed, the cluster has {gpus}.",
-            "Reduce the number of workers, or set cluster.use_gpu=false.",
-        )
-    worker_gpus = 1.0
-    engine_fraction = 1.0
-    if use_gpu and config.rollout:
-        worker_gpus, engine_fraction = _divide_gpus(config, gpus, maximum)
-    per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(nodes, maximum))
-    num_workers = (minimum, maximum) if cluster.is_elastic else maximum
-    resources = Resources(
-        num_workers, per_worker, use_gpu, gpus_per_worker=worker_gpus, engine_gpu_share=engine_fraction
-    )
-    needed = minimum * per_worker + 1
-    slots = sum(count_worker_slots(node, per_worker, worker_gpus if use_gpu else 0) for node in nodes)
-    if not can_grow and (needed > cpus or slots < minimum):
-        raise ClusterError(
-            "cluster.num_workers",
-            f"{workers} of {format_count(per_worker, 'CPU')} and one CPU for the data need {needed} "
-            f"CPUs, the cluster has {_describe_cpus(nodes)}.",
-            "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
-        )
+    use_gpu = resolve_use_gpu(cluster, nodes)
+    per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(cluster, nodes))
+    num_workers = (cluster.min_workers, cluster.max_workers) if cluster.is_elastic else cluster.max_workers
+    resources = Resources(num_workers, per_worker, use_gpu)
+    try:
+        _check_workers(cluster, resources, nodes)
+        if use_gpu and config.rollout:
+            worker_gpus, engine_fraction = _divide_gpus(config, resources, nodes)
+            resources = replace(resources, gpus_per_worker=worker_gpus, engine_gpu_share=engine_fraction)
+        demands = [_make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
+        shortage = find_shortage(demands, nodes)
+    except ClusterError as error:
+        shortage = error
+    raise_or_wait(shortage, nodes)
     return resources
 
 
-def _divide_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, float]:
+def resolve_use_gpu(cluster: ClusterConfig, nodes: Sequence[Node]) -> bool:
+    """Returns whether the workers use GPUs on this cluster."""
+    if cluster.use_gpu == "auto":
+        return should_use_gpus(cluster.placement, nodes, noun="worker", setting="cluster.use_gpu=true")
+    return cluster.use_gpu
+
+
+def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Demand]:
+    """Returns the demand of the engines, and then that of each reward source. Empty without the section `rollout`."""
+    if config.rollout is None:
+        return []
+    rollout = config.rollout.inherit_nodes(config.cluster)
+    gpus = count_engine_gpus(rollout.engine) * resources.engine_gpu_share if resources.use_gpu else 0
+    remedy = "Use fewer or smaller engines, or select other nodes."
+    engines = Demand("engine", rollout.num_engines, {"GPU": gpus}, rollout.placement, "rollout.num_engines", remedy)
+    return [engines, *(source.make_demand("rollout.rewards") for source in rollout.rewards)]
+
+
+def limit_workers(placement: Placement, resources: Resources, maximum: int) -> int:
+    """Returns the largest number of workers, up to `maximum`, that the matching nodes of the cluster can run now."""
+    nodes = list_nodes()
+    sizes = (size for size in range(maximum, 0, -1) if placement.count_groups(nodes, resources.per_worker, size))
+    return next(sizes, 0)
+
+
+def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
+    remedy = "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster."
+    if resources.use_gpu:
+        remedy = "Reduce the number of workers, or set cluster.use_gpu=false."
+    count = cluster.min_workers
+    return Demand("worker", count, resources.per_worker, cluster.placement, "cluster.num_workers", remedy, count)
+
+
+def _check_workers(cluster: ClusterConfig, resources: Resources, nodes: Sequence[Node]) -> None:
+    """Raises ClusterError if the workers do not fit, or leave no CPU for the data."""
+    if shortage := find_shortage([_make_worker_demand(cluster, resources)], nodes):
+        raise shortage
+    needed = cluster.min_workers * resources.cpus_per_worker + 1
+    total = sum_resource(nodes, "CPU")
+    if needed > total:
+        raise ClusterError(
+            "cluster.num_workers",
+            f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
+            f"one CPU for the data need {needed} CPUs, the cluster has {total:g}.",
+            "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
+        )
+
+
+def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:
     """Returns the GPUs of a worker, and the fraction of a GPU for each engine that generates rollouts.
 
     Both are 1 if there are enough GPUs. Otherwise each worker shares its GPU with an engine. A worker then has more
-    than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Raises ClusterError.
+    than half of it, because Ray would place two halves on the same GPU, which NCCL refuses. Engines and reward models
+    on other nodes than the workers do not count. Raises ClusterError.
     """
     assert config.rollout is not None
+    worker_nodes = set(config.cluster.placement.select(nodes))
+    engine_demand, *reward_demands = list_rollout_demands(config, resources)
+    shared_nodes = set(engine_demand.placement.select(nodes))
+    if shared_nodes.isdisjoint(worker_nodes):
+        return 1.0, 1.0
+    shared_nodes |= worker_nodes
+    gpus = int(sum_resource(shared_nodes, "GPU"))
+    workers = config.cluster.max_workers
     ranks = count_engine_gpus(config.rollout.engine)
     engines = config.rollout.num_engines
-    rewards = sum(source.num_gpus for source in config.rollout.rewards)
+    rewards = sum(
+        demand.resources["GPU"]
+        for demand in reward_demands
+        if all(node in shared_nodes for node in demand.placement.select(nodes) if node.resources.get("GPU"))
+    )
     if gpus >= workers + engines * ranks + math.ceil(rewards):
         return 1.0, 1.0
     if gpus == workers == engines == ranks == 1 and rewards < 1:
@@ -235,35 +281,18 @@ def _divide_gpus(config: TrainConfig, gpus: int, workers: int) -> tuple[float, f
     )
 
 
-def count_worker_slots(node: Mapping[str, float], cpus: int, gpus: float) -> int:
-    """Returns the number of workers that a node can run."""
-    by_cpus = int(node.get("CPU", 0)) // cpus
-    if not gpus:
-        return by_cpus
-    if gpus >= 1:
-        by_gpus = int(node.get("GPU", 0) / gpus + 1e-9)
-    else:  # a fraction must fit on a single GPU
-        by_gpus = int(node.get("GPU", 0)) * int(1 / gpus + 1e-9)
-    return min(by_cpus, by_gpus)
-
-
-def _divide_cpus(nodes: Sequence[Mapping[str, float]], workers: int) -> int:
-    """Returns the largest number of CPUs per worker with which all workers fit on the nodes."""
-    sizes = [int(node.get("CPU", 0)) for node in nodes]
+def _divide_cpus(cluster: ClusterConfig, nodes: Sequence[Node]) -> int:
+    """Returns the largest number of CPUs per worker with which all workers fit on the nodes that they select."""
+    workers = cluster.max_workers
+    selected = cluster.placement.select(nodes)
+    total = sum_resource(selected, "CPU")
+    largest = max((int(node.resources.get("CPU", 0)) for node in selected), default=1)
     fits = (
         cpus
-        for cpus in range(max(sizes, default=1), 0, -1)
-        if workers * cpus < sum(sizes) and sum(size // cpus for size in sizes) >= workers
+        for cpus in range(largest, 0, -1)
+        if workers * cpus < total and cluster.placement.count_groups(selected, {"CPU": cpus}, workers)
     )
     return next(fits, 1)
-
-
-def _describe_cpus(nodes: Sequence[Mapping[str, float]]) -> str:
-    """Describes the CPUs of a cluster, such as `8` or `8 on nodes with 4, 4`."""
-    sizes = sorted((int(node.get("CPU", 0)) for node in nodes), reverse=True)
-    if len(sizes) <= 1:
-        return str(sum(sizes))
-    return f"{sum(sizes)} on nodes with {join_names(list(map(str, sizes)))}"
 
 
 def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:

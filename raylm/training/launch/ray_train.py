@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +28,7 @@ from raylm.training.launch.nodes import (
     check_connections,
     choose_interface,
     count_cpus,
+    limit_workers,
     make_unshared_error,
     open_port,
     read_node_resources,
@@ -35,9 +37,11 @@ from raylm.utils.cluster import WORKER_ENVIRONMENT, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
+from raylm.utils.placement import describe_resources
 from raylm.utils.ray_internals import (
     has_started_ray,
     is_preempted,
+    limit_elastic_workers,
     make_controller_callback,
     make_torch_config,
     make_trainer_class,
@@ -105,6 +109,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     from ray import train
 
     config = job.config
+    placement = config.cluster.placement
     if job.run.uri:
         data = replace(data, driver=start_receiver(job.run))
     runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
@@ -114,7 +119,10 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         scaling_config = train.ScalingConfig(
             num_workers=resources.num_workers,
             use_gpu=resources.use_gpu,
-            resources_per_worker=resources.per_worker,
+            resources_per_worker={**resources.per_worker, **placement.resources},
+            accelerator_type=placement.accelerator_type,
+            label_selector=dict(placement.label_selector) or None,
+            placement_strategy=placement.strategy,
             elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
         )
     trainer_class = _build_trainer_class()
@@ -131,6 +139,8 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
             callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job, resources).update)],
         ),
     )
+    if config.cluster.is_elastic and not runs_here:
+        limit_elastic_workers(trainer, partial(limit_workers, placement, resources))
     try:
         result = trainer.fit().return_value  # of rank 0; None if a worker has failed
         if result is None:
@@ -171,8 +181,11 @@ class _StartTimeout:
 
     def __init__(self, job: WorkerJob, resources: Resources) -> None:
         cluster = job.config.cluster
-        size = " and ".join(format_count(amount, name) for name, amount in resources.per_worker.items())
-        self._needed = f"{format_count(cluster.min_workers, 'worker')} with {size} each"
+        self._needed = (
+            f"{format_count(cluster.min_workers, 'worker')} with {describe_resources(resources.per_worker)} each"
+        )
+        if cluster.placement.selects_nodes:
+            self._needed += f" on nodes with {cluster.placement.describe()}"
         self._timeout_s = cluster.start_timeout_s
         self._run_dir = job.run.path
         self._is_reported = False
@@ -288,7 +301,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         from raylm.utils.device import check_gpu, keep_freed_memory
 
         if data.resources.use_gpu:
-            check_gpu()
+            check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
             device = ray.train.torch.get_device()
         else:
             device = torch.device("cpu")

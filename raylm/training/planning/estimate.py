@@ -96,7 +96,8 @@ def plan_training(
 ) -> Plan:
     """Returns the plan of a run on machines with this machine's kind of device.
 
-    With `cluster.use_gpu=true` and `memory_gib`, the plan is for GPUs, even if this machine has none.
+    With `cluster.use_gpu=true` or `cluster.accelerator_type`, and `memory_gib`, the plan is for GPUs, even if this
+    machine has none.
 
     tokens_per_second: measured throughput of all ranks. Default: `utilization` (MFU) of the peak of matrix products,
     which is measured here: per GPU, or on all cores together.
@@ -214,10 +215,10 @@ def _check_options(tokens_per_second: float | None, utilization: float, memory_g
 
 
 def _choose_device(config: TrainConfig, memory_gib: float | None) -> torch.device:
-    if torch.cuda.is_available():
-        gpu = config.cluster.use_gpu is not False
-    else:
-        gpu = config.cluster.use_gpu is True and memory_gib is not None
+    cluster = config.cluster
+    asks_for_gpu = cluster.use_gpu is True or cluster.accelerator_type is not None
+    can_plan_gpu = torch.cuda.is_available() or (asks_for_gpu and memory_gib is not None)
+    gpu = can_plan_gpu and cluster.use_gpu is not False
     return torch.device("cuda", 0) if gpu else torch.device("cpu")
 
 

@@ -24,6 +24,7 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from raylm.serving.verify import find_probes
 from raylm.training import export
+from raylm.utils.placement import Node
 from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.training.support import read_checkpoint
 
@@ -157,7 +158,7 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     save = str(train_and_export(base, tmp_path, *LORA, "optimizer.learning_rate=3e-6") / "export")
     words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "float32"
-    gpu = [{"CPU": 4, "GPU": 1}]
+    gpu = [Node({"CPU": 4, "GPU": 1})]
     plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), gpu)
     assert "casts the weights" not in caplog.text
     plan = plan_server(ServeConfig(model=str(tmp_path)), gpu)
@@ -174,7 +175,7 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
 def test_a_server_with_another_chat_template_is_announced(
     base: Path, gentle: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cpu = [{"CPU": 4}]
+    cpu = [Node({"CPU": 4})]
     for settings in ({"model": str(gentle)}, {"model": str(base), "adapter": str(gentle / "adapter")}):
         caplog.clear()
         plan_server(ServeConfig.model_validate(settings), cpu)
@@ -186,7 +187,7 @@ def test_a_server_with_another_chat_template_is_announced(
 def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp_path: Path) -> None:
     other = build_bf16_model(tmp_path, hidden_size=64)
     with pytest.raises(ModelError, match="none of them fits"):
-        plan_server(ServeConfig(model=str(other), adapters=str(gentle)), [{"CPU": 4}])
+        plan_server(ServeConfig(model=str(other), adapters=str(gentle)), [Node({"CPU": 4})])
 
 
 def test_an_adapter_that_is_refused_is_not_planned(base: Path, gentle: Path, tmp_path: Path) -> None:
@@ -194,7 +195,7 @@ def test_an_adapter_that_is_refused_is_not_planned(base: Path, gentle: Path, tmp
     other = train_and_export(build_bf16_model(tmp_path / "base", hidden_size=64), tmp_path / "run", *LORA)
     shutil.copytree(gentle / "adapter", tmp_path / "root/fits")
     shutil.copytree(other / "adapter", tmp_path / "root/foreign")
-    plan = plan_server(ServeConfig(model=str(base), name="m", adapters=str(tmp_path / "root")), [{"CPU": 4}])
+    plan = plan_server(ServeConfig(model=str(base), name="m", adapters=str(tmp_path / "root")), [Node({"CPU": 4})])
     assert plan.names == ["m", "m:fits"]
 
 

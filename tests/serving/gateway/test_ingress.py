@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from ray.exceptions import RayActorError
 
-from raylm.config.limits import LimitsConfig
+from raylm.config.serving import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
 from raylm.serving.gateway.forward import stream_app_messages
 from raylm.serving.gateway.ingress import EngineRoute, GatewayApp, RoutedEngine

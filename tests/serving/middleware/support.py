@@ -5,7 +5,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylm.config.limits import LimitsConfig
+from raylm.config.serving import LimitsConfig
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 

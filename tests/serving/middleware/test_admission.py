@@ -8,9 +8,8 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.limits import LimitsConfig
 from raylm.config.load import load_config
-from raylm.config.serving import ServeArgs
+from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.errors import ConfigError
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fastapi import FastAPI, Request
 
-from raylm.config.limits import LimitsConfig
+from raylm.config.serving import LimitsConfig
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from tests.waiting import run_in_virtual_time

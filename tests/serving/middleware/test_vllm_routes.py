@@ -11,8 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.limits import LimitsConfig
-from raylm.config.serving import ServeArgs
+from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 

@@ -24,6 +24,7 @@ from raylm.training.launch.nodes import (
     plan_resources,
 )
 from raylm.utils.device import check_gpu
+from raylm.utils.placement import NODE_GROUP, Node
 
 
 def _config(**cluster: object) -> TrainConfig:
@@ -33,29 +34,66 @@ def _config(**cluster: object) -> TrainConfig:
 
 
 def test_cpus_are_shared_out_and_one_is_left_for_the_data() -> None:
-    assert plan_resources(_config(), [{"CPU": 2.0}]) == Resources(1, 1, False)
-    assert plan_resources(_config(num_workers=2), [{"CPU": 16.0}]) == Resources(2, 7, False)
-    assert plan_resources(_config(num_workers=2, cpus_per_worker=3), [{"CPU": 16.0}]) == Resources(2, 3, False)
+    assert plan_resources(_config(), [Node({"CPU": 2.0})]) == Resources(1, 1, False)
+    assert plan_resources(_config(num_workers=2), [Node({"CPU": 16.0})]) == Resources(2, 7, False)
+    assert plan_resources(_config(num_workers=2, cpus_per_worker=3), [Node({"CPU": 16.0})]) == Resources(2, 3, False)
 
 
 def test_a_worker_gets_no_more_cpus_than_a_node_has() -> None:
-    nodes = [{"CPU": 4.0}, {"CPU": 4.0}]
+    nodes = [Node({"CPU": 4.0}), Node({"CPU": 4.0})]
     assert plan_resources(_config(), nodes) == Resources(1, 4, False)
     assert plan_resources(_config(num_workers=2), nodes) == Resources(2, 3, False)
     assert plan_resources(_config(num_workers=3), nodes) == Resources(3, 2, False)
-    with pytest.raises(ClusterError, match=r"1 worker of 6 CPUs .+ need 7 CPUs, the cluster has 8 on nodes with 4, 4"):
+    with pytest.raises(
+        ClusterError, match="no space for 1 worker with 6 CPUs each: the cluster has 2 nodes with 4 CPUs"
+    ):
         plan_resources(_config(cpus_per_worker=6), nodes)
 
 
-def test_gpus_are_used_where_each_worker_can_have_one() -> None:
-    assert plan_resources(_config(num_workers=2), [{"CPU": 16.0, "GPU": 2.0}]) == Resources(2, 1, True)
-    assert plan_resources(_config(num_workers=4), [{"CPU": 16.0, "GPU": 2.0}]) == Resources(4, 3, False)
-    assert plan_resources(_config(use_gpu=False), [{"CPU": 16.0, "GPU": 2.0}]).use_gpu is False
+def test_too_few_gpus_never_mean_cpus() -> None:
+    nodes = [Node({"CPU": 16.0, "GPU": 2.0})]
+    assert plan_resources(_config(num_workers=2), nodes) == Resources(2, 1, True)
+    assert plan_resources(_config(num_workers=[2, 4]), nodes) == Resources((2, 4), 1, True)
+    with pytest.raises(ClusterError, match=r"3 workers need 3 GPUs, but the cluster has 2\. .*use_gpu=false"):
+        plan_resources(_config(num_workers=3), nodes)
+    assert plan_resources(_config(num_workers=4, use_gpu=False), nodes) == Resources(4, 3, False)
+
+
+MIXED = [
+    Node({"CPU": 64}, {"team": "data"}),
+    Node({"CPU": 8, "GPU": 1, "accelerator_type:L4": 1}, {"team": "a"}),
+    Node({"CPU": 16, "GPU": 2, "accelerator_type:H100": 1, "disk": 1}, {"team": "b"}),
+]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "expected"),
+    [
+        ({"num_workers": 3}, Resources(3, 1, True)),
+        ({"num_workers": 2, "accelerator_type": "H100"}, Resources(2, 1, True)),
+        ({"num_workers": 2, "accelerator_type": "L4"}, "need 2 GPUs, but the nodes with accelerator_type=L4 have 1"),
+        ({"label_selector": {"team": "data"}}, Resources(1, 63, False)),
+        ({"label_selector": {"team": "a"}, "use_gpu": False}, Resources(1, 7, False)),
+        ({"label_selector": {"team": "c"}}, "workers: no node matches label_selector={team: c}"),
+        ({"num_workers": 2, "resources_per_worker": {"disk": 0.5}}, Resources(2, 1, True)),
+        ({"num_workers": 2, "resources_per_worker": {"disk": 1}}, "2 workers need 2 of the resource disk"),
+        ({"num_workers": 2, "placement_strategy": "STRICT_PACK"}, Resources(2, 1, True)),
+        ({"num_workers": 3, "placement_strategy": "STRICT_PACK"}, "3 workers .* placed by STRICT_PACK"),
+        ({"num_workers": 3, "placement_strategy": "STRICT_SPREAD"}, "3 workers .* placed by STRICT_SPREAD"),
+        ({"num_workers": 3, "placement_strategy": "STRICT_SPREAD", "use_gpu": False}, Resources(3, 8, False)),
+    ],
+)
+def test_workers_are_planned_on_the_matching_nodes(cluster: dict[str, Any], expected: Resources | str) -> None:
+    if isinstance(expected, Resources):
+        assert plan_resources(_config(**cluster), MIXED) == expected
+        return
+    with pytest.raises(ClusterError, match=expected):
+        plan_resources(_config(**cluster), MIXED)
 
 
 def _online(workers: int, engines: int, ranks: int = 1, reward_gpus: float = 0) -> TrainConfig:
     rollout = {
-        "rewards": [{"path": "r.py:f", "num_gpus": reward_gpus}],
+        "rewards": [{"path": "org/reward", "num_gpus": reward_gpus}],
         "num_engines": engines,
         "engine": {"tensor_parallel_size": ranks},
     }
@@ -79,28 +117,68 @@ def test_each_rank_of_online_training_has_its_own_gpu(
     gpus: int, workers: int, engines: int, ranks: int, rewards: float, shares: tuple[float, float]
 ) -> None:
     """Of two shares above a half, Ray never places both on the same GPU."""
-    found = plan_resources(_online(workers, engines, ranks, rewards), [{"CPU": 128, "GPU": gpus}])
+    found = plan_resources(_online(workers, engines, ranks, rewards), [Node({"CPU": 128, "GPU": gpus})])
     assert (found.gpus_per_worker, found.engine_gpu_share) == pytest.approx(shares)
 
 
 @pytest.mark.parametrize(("workers", "engines", "ranks", "rewards"), [(8, 1, 2, 0), (8, 1, 1, 1), (4, 2, 4, 0)])
 def test_what_does_not_fit_on_the_gpus_is_refused(workers: int, engines: int, ranks: int, rewards: float) -> None:
     with pytest.raises(ClusterError, match="do not fit on 8 GPUs"):
-        plan_resources(_online(workers, engines, ranks, rewards), [{"CPU": 128, "GPU": 8}])
+        plan_resources(_online(workers, engines, ranks, rewards), [Node({"CPU": 128, "GPU": 8})])
+
+
+def test_engines_and_reward_models_follow_the_workers_unless_they_select_nodes() -> None:
+    def plan(settings: dict[str, Any]) -> Resources:
+        return plan_resources(
+            load_config(TrainConfig, _online(2, 1), {"cluster.accelerator_type": "H100", **settings}), MIXED
+        )
+
+    assert plan({}).engine_gpu_share == 0.45  # although the L4 is free
+    assert plan({"rollout.accelerator_type": "L4"}) == Resources(2, 1, True)
+    with pytest.raises(ClusterError, match="2 engines need 2 GPUs, but the nodes with accelerator_type=L4 have 1"):
+        plan({"rollout.accelerator_type": "L4", "rollout.num_engines": 2})
+    reward = {"path": "org/reward", "num_gpus": 1}
+    with pytest.raises(ClusterError, match="reward models with 1 do not fit on 2 GPUs"):
+        plan({"rollout.rewards": [reward]})
+    on_l4 = {"rollout.rewards": [{**reward, "accelerator_type": "L4"}]}
+    assert plan(on_l4).engine_gpu_share == 0.45
+    with pytest.raises(ClusterError, match="1 engine and 1 reward source need 2 GPUs"):
+        plan({**on_l4, "rollout.accelerator_type": "L4"})
+
+
+def test_a_reward_model_does_not_wait_for_a_gpu_that_the_cluster_lacks() -> None:
+    plan_resources(_online(1, 1), [Node({"CPU": 4})])
+    with pytest.raises(ClusterError, match="rollout.rewards: 1 reward source needs 1 GPU, but the cluster has 0"):
+        plan_resources(_online(1, 1, reward_gpus=1), [Node({"CPU": 4})])
 
 
 def test_more_workers_than_the_cluster_has() -> None:
     with pytest.raises(
         ClusterError, match="4 workers of 1 CPU and one CPU for the data need 5 CPUs, the cluster has 4"
     ):
-        plan_resources(_config(num_workers=4), [{"CPU": 4.0}])
-    with pytest.raises(ClusterError, match="2 workers with a GPU each: 2 GPUs needed, the cluster has 1"):
-        plan_resources(_config(num_workers=2, use_gpu=True), [{"CPU": 8.0, "GPU": 1.0}])
+        plan_resources(_config(num_workers=4), [Node({"CPU": 4.0})])
+    with pytest.raises(ClusterError, match="2 workers need 2 GPUs, but the cluster has 1"):
+        plan_resources(_config(num_workers=2, use_gpu=True), [Node({"CPU": 8.0, "GPU": 1.0})])
 
 
-def test_nodes_that_an_autoscaler_starts_are_not_missing() -> None:
-    config = _config(num_workers=2, use_gpu=True)
-    assert plan_resources(config, [{"CPU": 4.0}], can_grow=True) == Resources(2, 1, True)
+@pytest.mark.parametrize(
+    ("cluster", "gpus", "use_gpu", "warning"),
+    [
+        ({}, 2, True, ""),
+        ({}, 1, True, "2 workers need 2 GPUs, but the cluster has 1. Waiting for the cluster to add nodes."),
+        ({"use_gpu": True}, 0, True, "2 workers need 2 GPUs, but the cluster has 0. Waiting"),
+        ({"accelerator_type": "H100"}, 0, True, "no node matches accelerator_type=H100"),
+        ({}, 0, False, "so the workers run on CPUs. To ask for GPUs, set cluster.use_gpu=true"),
+        ({"use_gpu": False}, 0, False, ""),
+    ],
+)
+def test_a_run_waits_visibly_for_nodes_that_an_autoscaler_starts(
+    cluster: dict[str, Any], gpus: int, use_gpu: bool, warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    head = Node({"CPU": 4, "GPU": gpus}, {NODE_GROUP: "head"})
+    assert plan_resources(_config(num_workers=2, **cluster), [head]) == Resources(2, 1, use_gpu)
+    assert warning in caplog.text
+    assert bool(warning) == bool(caplog.text)
 
 
 def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_path: Path) -> None:
@@ -176,10 +254,10 @@ def test_a_gpu_that_pytorch_cannot_use_is_an_error(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     monkeypatch.setattr("torch.version.cuda", "13.0")
     with pytest.raises(ClusterError, match=r"Its CUDA 13\.0 needs a newer NVIDIA driver: from version 580 on"):
-        check_gpu()
+        check_gpu("cluster.use_gpu")
     monkeypatch.setattr("torch.version.cuda", None)
     with pytest.raises(ClusterError, match="It is the build for CPUs"):
-        check_gpu()
+        check_gpu("cluster.use_gpu")
 
 
 def test_workers_of_concurrent_runs_get_a_part_of_the_host_memory() -> None:

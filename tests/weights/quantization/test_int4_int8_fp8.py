@@ -25,6 +25,7 @@ from raylm.models.quantized_layers import find_quantized_layers
 from raylm.serving.checks import check_quantization
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
+from raylm.utils.placement import Node
 from raylm.weights.quantization import int4_int8_fp8
 from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
@@ -219,7 +220,7 @@ def test_4_bit_weights_never_run_in_float32(
     assert words[words.index("--dtype") + 1] == "bfloat16"
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ConfigError, match="cannot run 4-bit weights in float32"):
-        plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), [{"CPU": 2}])
+        plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), [Node({"CPU": 2})])
 
 
 @pytest.mark.parametrize(
