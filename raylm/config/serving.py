@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
 from raylm.config.placement import ActorPlacementConfig

@@ -46,7 +46,9 @@ def test_trials_count_only_the_matching_nodes() -> None:
     assert count_trials(num_workers=2) == 4
     assert count_trials(num_workers=2, placement_strategy="STRICT_PACK") == 3
     assert count_trials(num_workers=2, label_selector={"team": "b"}) == 2
-    with pytest.raises(ClusterError, match="4 workers need 4 GPUs, but the nodes with label_selector={team: a} have 3"):
+    with pytest.raises(
+        ClusterError, match=r"4 workers need 4 GPUs, but the nodes with label_selector=\{team: a\} have 3"
+    ):
         count_trials(num_workers=4, label_selector={"team": "a"})  # and not on CPUs
     with pytest.raises(ConfigError, match="space: changes the placement of trials"):
         plan_resources([config(), config(label_selector={"team": "a"})], ResourcesConfig(), "auto", nodes)

@@ -148,7 +148,7 @@ def test_engines_and_reward_models_follow_the_workers_unless_they_select_nodes()
 
 def test_a_reward_model_does_not_wait_for_a_gpu_that_the_cluster_lacks() -> None:
     plan_resources(_online(1, 1), [Node({"CPU": 4})])
-    with pytest.raises(ClusterError, match="rollout.rewards: 1 reward source needs 1 GPU, but the cluster has 0"):
+    with pytest.raises(ClusterError, match="rewards: 1 reward source needs 1 GPU, but the cluster has 0"):
         plan_resources(_online(1, 1, reward_gpus=1), [Node({"CPU": 4})])
 
 
