@@ -363,8 +363,8 @@ class ScorerPool:
     def _start(self) -> None:
         import ray
 
-        options = self._source.placement.to_options()
-        actor = ray.remote(num_cpus=0, num_gpus=self._source.reserved_gpus, **options)(_ScorerActor).remote()
+        options = {"num_cpus": 0, "num_gpus": self._source.reserved_gpus, **self._source.placement.to_options()}
+        actor = ray.remote(**options)(_ScorerActor).remote()
         self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
         process = _Process(actor, self._loaded)
         self._processes.append(process)
