@@ -92,7 +92,12 @@ class ResourcesConfig(WorkerPlacementConfig):
 
 
 class SweepConfig(BaseConfig):
-    """Configuration of `raylm sweep`."""
+    """Configuration of `raylm sweep`.
+
+    Example:
+        ranks = raylm.DimensionConfig(choice=(8, 16))
+        config = raylm.SweepConfig(base="run.yaml", space={"lora.rank": (ranks,)}, budget=raylm.BudgetConfig(trials=2))
+    """
 
     base: Location | dict[str, Any]
     """Training configuration that all trials share: a YAML file or a mapping."""
