@@ -165,7 +165,7 @@ def describe_selector_problem(selector: dict[str, str]) -> str | None:
 
 def matches_labels(labels: Mapping[str, str], selector: Mapping[str, str]) -> bool:
     """Returns whether Ray's scheduler accepts a node with these labels for a label selector."""
-    from ray._raylet import node_labels_match_selector
+    from ray._raylet import node_labels_match_selector  # type: ignore[attr-defined]
 
     return bool(node_labels_match_selector(dict(labels), dict(selector)))
 
