@@ -22,6 +22,7 @@ from raylm.config.base import BaseConfig, Location, ValueT, name_objects
 from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.migration import refuse_former_metric
+from raylm.config.placement import WorkerPlacementConfig
 from raylm.config.search_space import (
     DottedSettings,
     Space,
@@ -159,8 +160,8 @@ class BudgetConfig(BaseConfig):
     """Number of trained tokens."""
 
 
-class ResourcesConfig(BaseConfig):
-    """Resources of one trial."""
+class ResourcesConfig(WorkerPlacementConfig):
+    """Resources of one trial. The placement options replace those in `cluster` of the base."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
     """Number of training workers. Default: `cluster.num_workers` of the base."""
@@ -168,7 +169,7 @@ class ResourcesConfig(BaseConfig):
     """CPUs per worker. Without GPU, also its number of threads. Default: `cluster.cpus_per_worker` of the base, else 1.
     """
     gpus_per_worker: Annotated[float, Field(ge=0)] | None = None
-    """GPUs per worker. With a fraction such as 0.5, several trials share a GPU. Default: 1 if the cluster has GPUs."""
+    """GPUs per worker. With a fraction such as 0.5, several trials share a GPU. Default: 1 if the nodes have GPUs."""
 
     @model_validator(mode="after")
     def check_gpus(self) -> Self:
