@@ -22,12 +22,12 @@ def add(commands: Commands) -> None:
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
     add_overrides(serve, "raylm.config.serving:ServeConfig")
-    deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade the deployed one")
+    deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade an application")
     deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, GGUF file, or YAML configuration")
     others = deploy.add_mutually_exclusive_group()
-    others.add_argument("--status", action="store_true", help="print the status of the deployment")
-    others.add_argument("--rollback", action="store_true", help="restore the previous version")
-    others.add_argument("--delete", action="store_true", help="delete the deployment")
+    others.add_argument("--status", action="store_true", help="list raylm's applications, or the one of app_name=NAME")
+    others.add_argument("--rollback", action="store_true", help="restore the previous version of an application")
+    others.add_argument("--delete", action="store_true", help="delete an application")
     others.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
@@ -89,23 +89,25 @@ def _list_overrides(options: Namespace) -> list[str]:
 
 def _deploy(options: Namespace) -> None:
     from raylm.config.serving import load_serve_config
-    from raylm.serving.deploy import delete_deployment, describe_deployment, plan_deployment, roll_back
+    from raylm.serving.deploy import delete_deployment, list_deployments, plan_deployment, roll_back
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
     if options.status or options.rollback or options.delete:
-        addresses = [item for item in arguments if item.startswith("cluster_address=")]
-        settings = [item for item in arguments if item not in addresses]
-        if settings and not options.rollback:
-            raise ConfigError(settings[0], "cannot be combined with this option.", "Only cluster_address=… can.")
-        address = addresses[-1].partition("=")[2] if addresses else None
-        if options.delete:
-            delete_deployment(address)
-            _print_result({"deleted": True}, options)
+        values = dict(item.split("=", 1) for item in arguments if "=" in item)
+        address = values.get("cluster_address")
+        app_name = values.get("app_name")
+        settings = [item for item in arguments if not item.startswith("cluster_address=")]
+        if options.rollback:
+            result = dataclasses.asdict(roll_back(address, settings))
+        elif others := [item for item in settings if not item.startswith("app_name=")]:
+            remedy = "Only app_name=… and cluster_address=… can."
+            raise ConfigError(others[0], "cannot be combined with this option.", remedy)
+        elif options.delete:
+            deleted = delete_deployment(address, app_name)
+            result = {"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}
         else:
-            _print_result(
-                dataclasses.asdict(roll_back(address, settings) if options.rollback else describe_deployment(address)),
-                options,
-            )
+            result = {"applications": [dataclasses.asdict(each) for each in list_deployments(address, app_name)]}
+        _print_result(result, options)
         return
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")

@@ -1,6 +1,7 @@
 """Configuration of `raylm serve` and `raylm deploy`: the Serve application, and the endpoint that clients use."""
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
@@ -12,6 +13,11 @@ from raylm.config.data import wrap_in_list
 from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
 from raylm.config.speculative import SpeculationConfig
+
+DEFAULT_APP_NAME = "raylm"
+_APP_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
+_ROUTE_PREFIX = re.compile(r"/|(/\w[\w.-]*)+", re.ASCII)
+"""Stricter than Serve, which copies the prefix into the configuration of HAProxy that all applications share."""
 
 Count = Annotated[int, Field(ge=1)]
 
@@ -167,6 +173,11 @@ class ServeArgs(ModelArgs):
 class ServeConfig(ServeArgs):
     """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster."""
 
+    app_name: str = DEFAULT_APP_NAME
+    """Name of the Serve application. Applications with different names and route prefixes run side by side on a
+    cluster. `raylm deploy` upgrades the one with this name."""
+    route_prefix: str = "/"
+    """Path below which the application responds, such as `/support`. OpenAI clients then use `/support/v1`."""
     host: str = Field("127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""
     port: int = Field(8000, ge=1, le=65535)
@@ -185,6 +196,28 @@ class ServeConfig(ServeArgs):
     """Maximum time in seconds until the server responds."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
+
+    @field_validator("app_name")
+    @classmethod
+    def check_app_name(cls, name: str) -> str:
+        if not _APP_NAME.fullmatch(name):
+            raise ValueError(f"{name!r} is not a name. Use letters and digits, with _ . or - between them")
+        return name
+
+    @field_validator("route_prefix")
+    @classmethod
+    def check_route_prefix(cls, prefix: str) -> str:
+        if not _ROUTE_PREFIX.fullmatch(prefix):
+            raise ValueError(f"{prefix!r} is not a prefix. Write / or a path such as /team-a/chat, without a final /")
+        if prefix.endswith("/v1"):
+            raise ValueError("the server adds /v1 to the prefix. Remove it")
+        return prefix
+
+    @model_validator(mode="after")
+    def check_root_path(self) -> Self:
+        if self.route_prefix != "/" and any(model.engine.get("root_path") for model in (self, *self.models)):
+            raise ValueError("route_prefix excludes engine.root_path. Remove one of them")
+        return self
 
     @model_validator(mode="after")
     def check_tls(self) -> Self:

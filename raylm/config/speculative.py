@@ -45,7 +45,7 @@ class SpeculationConfig(BaseConfig):
     method: str
     """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
     model: Annotated[Location, Field(min_length=1)] | None = None
-    """Draft model or head: hub id, folder or GGUF file."""
+    """Draft model or head: hub id, folder, GGUF file or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
     """Number of tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
     `draft_model`."""

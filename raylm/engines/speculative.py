@@ -12,7 +12,14 @@ from typing import Any
 from raylm.config.speculative import SpeculationConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export.mtp import MTP_KEYS
-from raylm.models.folder import fetch_model_files, is_adapter, locate_model, read_config_json, resolve_model_folder
+from raylm.models.folder import (
+    fetch_model_files,
+    find_exported_model,
+    is_adapter,
+    locate_model,
+    read_config_json,
+    resolve_model_folder,
+)
 from raylm.models.rope import get_max_positions
 
 logger = logging.getLogger(__name__)
@@ -104,10 +111,11 @@ def make_speculative_config(
 
 
 def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
-    """Returns the configuration with an absolute path of the draft, for processes with another working directory."""
+    """Returns the configuration with an absolute path of the draft, for processes with another working directory.
+    A run directory becomes the folder of its exported model."""
     if config.model is None:
         return config
-    return config.model_copy(update={"model": locate_model(config.model).path})
+    return config.model_copy(update={"model": locate_model(find_exported_model(config.model)).path})
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:

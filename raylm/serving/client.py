@@ -31,6 +31,9 @@ def connect_to_server(url: str, api_key: str | None, model_name: str | None) -> 
         raise ServingError(where, "requires an API key.", "Set it with --api-key-file.") from None
     except openai.APIConnectionError:
         raise ServingError(where, "does not respond.", "Start it with: raylm serve MODEL") from None
+    except openai.NotFoundError:
+        remedy = "Check the route prefix in the URL. raylm deploy --status lists the URLs of a cluster."
+        raise ServingError(where, "has no route /v1/models.", remedy) from None
     except openai.APIError as error:
         raise ServingError(where, f"does not list its models: {error.message}", "Try again in a moment.") from None
     exact_matches = [name for name in served_names if model_name in (None, name)]

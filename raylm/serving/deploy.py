@@ -1,4 +1,4 @@
-"""`raylm deploy`: an application that keeps running on the cluster and is upgraded without losing a request.
+"""`raylm deploy`: applications that keep running on the cluster and are upgraded without losing a request.
 
 Serve starts the new replicas next to the old ones and stops the old ones when the new ones are ready
 (`max_surge_percent`). A new gateway waits until every engine is ready, and removed models keep running until it has
@@ -7,45 +7,56 @@ taken over. If the new version fails, the previous configuration is deployed aga
 
 import logging
 import os
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from raylm.config.load import Overrides, parse_overrides
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
 from raylm.runs.fingerprint import File, fingerprint_content
 from raylm.runs.progress import show_phases
 from raylm.serving import revisions
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application
-from raylm.serving.plan import ServePlan, plan_server, warn_if_open
+from raylm.serving.locks import hold_application_lock, hold_serve_lock
+from raylm.serving.plan import PlannedModel, ServePlan, plan_server
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
-from raylm.serving.running_plan import read_running_options, read_running_plans
-from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, run_application
+from raylm.serving.running_plan import (
+    is_raylm_application,
+    list_raylm_applications,
+    read_running_options,
+    read_running_plans,
+)
+from raylm.serving.sharing import check_other_applications, describe_application
+from raylm.serving.status import (
+    OWN_APPLICATION_REMEDY,
+    describe_loading,
+    find_application,
+    hide_serve_log,
+    submit_application,
+    wait_for_application,
+)
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
 from raylm.utils.formatting import join_names
-from raylm.utils.ray_internals import read_started_cluster_address
+from raylm.utils.ray_internals import list_route_prefixes, read_started_cluster_address
 
 logger = logging.getLogger(__name__)
-
-_POLL_S = 0.5
-_LOCK_NAME = "raylm-deploy"
-_LOCK_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class Deployment:
-    """The deployed application."""
+    """A deployed application."""
 
+    app_name: str
+    """Name of the Serve application."""
     url: str
-    """`http://HOST:PORT`; OpenAI clients use `url + "/v1"`."""
+    """`http://HOST:PORT`, followed by the route prefix if it is not /. OpenAI clients use `url + "/v1"`."""
     revision: int
     """Number of this deployment of the application, counted from 1."""
     models: list[list[str]]
-    """Names of each model: `name` first, then the aliases."""
+    """Names of each model: `name` first, then the aliases. Empty if this version of raylm cannot read them."""
     status: str
     """Serve's status of the application: RUNNING, DEPLOYING, UNHEALTHY, …"""
     replicas: dict[str, int]
@@ -59,26 +70,28 @@ def deploy_app(config: ServeConfig) -> Deployment:
 
     Returns when the new version responds and the old one gets no more requests. Uses the connected Ray, else
     `cluster_address`, RAY_ADDRESS, or the cluster that `ray start` has started or joined on this machine. Raises
-    RaylmError; an application that ran before then keeps running unchanged.
+    RaylmError; an application that ran before then keeps running unchanged. Other applications are not changed.
     """
+    app_name = config.app_name
     with (
         show_phases("connecting to the cluster") as begin_phase,
         _connect_to_cluster(config.cluster_address),
-        _hold_deploy_lock(),
+        hold_application_lock(app_name),
     ):
-        running = read_running_plans()
+        running = read_running_plans(app_name)
         plan = _plan_next_version(config, running, list_explicit_settings(config))
         previous = running[0] if running else None
-        revisions.write(revisions.read_with_running(previous))  # first, for a rollback after this process was killed
+        # First, for a rollback after this process was killed.
+        revisions.write(app_name, revisions.read_with_running(app_name, previous))
         _replace_application(plan, previous, begin_phase)
         revisions.append(plan)
-        return _describe_running()
+        return _describe_running(app_name)
 
 
 def plan_deployment(config: ServeConfig) -> ServePlan:
     """Returns the plan that `deploy_app` would run, without starting anything. Raises RaylmError."""
     with _connect_to_cluster(config.cluster_address):
-        return _plan_next_version(config, read_running_plans(), list_explicit_settings(config))
+        return _plan_next_version(config, read_running_plans(config.app_name), list_explicit_settings(config))
 
 
 def _plan_next_version(
@@ -86,17 +99,16 @@ def _plan_next_version(
 ) -> ServePlan:
     """Plans the next version.
 
-    Raises ServingError if it cannot replace what runs, or if it would drop something that runs and that is not among
-    the explicit settings (upgrade.py).
+    Raises ServingError if it cannot replace what runs, if it would drop something that runs and that is not among the
+    explicit settings (upgrade.py), or if it conflicts with another application (sharing.py).
     """
     plan = plan_server(config)
     for previous in running:
+        _check_same_route_prefix(plan, previous)
         check_upgrade(previous, plan, explicit_settings)
         _check_same_topology(plan, previous)
     _check_code_on_nodes(plan)
-    proxy = find_proxy()
-    if proxy and proxy.host != config.host:
-        warn_if_open(plan.admission, proxy.host)
+    check_other_applications(plan)
     return plan
 
 
@@ -108,43 +120,68 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
     runs. The stored configurations then stay unchanged.
 
     overrides: settings that change in it. Only these can drop something that runs, not the stored ones.
+      `app_name` selects the application; it is required if several run.
     """
     changes = parse_overrides(ServeConfig, overrides)
-    with (
-        show_phases("connecting to the cluster") as begin_phase,
-        _connect_to_cluster(cluster_address),
-        _hold_deploy_lock(),
-    ):
-        running = read_running_plans()
-        current = running[0] if running else None
-        stored = revisions.read_with_running(current)
-        if len(stored) < 2:
-            raise ServingError("rollback", "there is no previous version.", "Deploy the version that you want.")
-        config = stored[-2].load_config(changes)
-        plan = _plan_next_version(config, running, list_explicit_overrides(changes))
-        _replace_application(plan, current, begin_phase)
-        restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))
-        revisions.write([*stored[:-2], restored])
-        logger.info("revision %d runs again in place of revision %d", stored[-2].number, stored[-1].number)
-        return _describe_running()
+    with show_phases("connecting to the cluster") as begin_phase, _connect_to_cluster(cluster_address):
+        app_name = str(changes.get("app_name") or _choose_default_name())
+        with hold_application_lock(app_name):
+            running = read_running_plans(app_name)
+            current = running[0] if running else None
+            stored = revisions.read_with_running(app_name, current)
+            if len(stored) < 2:
+                problem = f"the application {app_name!r} has no previous version."
+                raise ServingError("rollback", problem, "Deploy the version that you want.")
+            config = stored[-2].load_config({**changes, "app_name": app_name})
+            plan = _plan_next_version(config, running, list_explicit_overrides(changes))
+            _replace_application(plan, current, begin_phase)
+            restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))
+            revisions.write(app_name, [*stored[:-2], restored])
+            logger.info("revision %d runs again in place of revision %d", stored[-2].number, stored[-1].number)
+            return _describe_running(app_name)
 
 
-def describe_deployment(cluster_address: str | None = None) -> Deployment:
-    """Returns the deployed application. Raises ServingError if there is none."""
+def list_deployments(cluster_address: str | None = None, app_name: str | None = None) -> list[Deployment]:
+    """Returns all applications that raylm has made, or only the one with this name.
+
+    Raises ServingError if there is none.
+    """
     with _connect_to_cluster(cluster_address):
-        return _describe_running()
+        names = [app_name] if app_name else list_raylm_applications()
+        return [_describe_running(name) for name in names or [DEFAULT_APP_NAME]]
 
 
-def delete_deployment(cluster_address: str | None = None) -> None:
-    """Deletes the application and its stored configurations. Shuts Serve down if no other application runs on it."""
+def delete_deployment(cluster_address: str | None = None, app_name: str | None = None) -> Deployment:
+    """Deletes an application and its stored configurations, and returns it as it was.
+
+    Shuts Serve down if no other application runs on it. Raises ServingError if the application does not exist or raylm
+    has not made it.
+
+    app_name: required if several applications of raylm run.
+    """
     from ray import serve
 
-    with _connect_to_cluster(cluster_address), _hold_deploy_lock():
-        if find_application() is None:
-            raise ServingError("cluster", "has nothing deployed.")
-        serve.delete(APP_NAME)
-        revisions.write([])
-        shut_down_if_empty()
+    with _connect_to_cluster(cluster_address):
+        app_name = app_name or _choose_default_name()
+        with hold_application_lock(app_name):
+            deployment = _describe_running(app_name)
+            logger.info("deleting the %s", describe_application(app_name))
+            serve.delete(app_name)
+            revisions.write(app_name, [])
+            shut_down_if_empty()
+            return deployment
+
+
+def _choose_default_name() -> str:
+    """Returns the application for a command without `app_name`. Raises ServingError if it could mean another one."""
+    if set(list_raylm_applications()) - {DEFAULT_APP_NAME}:
+        raise ServingError("app_name", f"is missing. {_describe_applications()}", "Add app_name=NAME for yours.")
+    return DEFAULT_APP_NAME
+
+
+def _describe_applications() -> str:
+    descriptions = [f"the {describe_application(name)}" for name in list_raylm_applications()]
+    return f"The cluster runs {'; '.join(descriptions)}."
 
 
 def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phase: Callable[[str], None]) -> None:
@@ -155,37 +192,55 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
     from ray import serve
 
     deployments = {model.deployment for model in plan.models}
-    removed = []
+    removed: list[PlannedModel] = []
     options: DeploymentOptions = {}
     if previous is not None:
         # Removed models keep running until the new gateway has replaced the old one, which still has their names.
         removed = [model for model in previous.models if model.deployment not in deployments]
         options = read_running_options(previous)
+        logger.info("upgrading the %s", describe_application(previous.config.app_name))
     if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
         logger.info("no model restarts, because their settings and files are the same")
     options_of_removed = {
         name: values for name, values in options.items() if name not in (*deployments, GATEWAY_DEPLOYMENT)
     }
     begin_phase("starting Ray Serve")
-    proxy = start_proxy(plan.config, detached=True)
-    begin_phase(describe_loading(plan))
+    proxy = None
     try:
-        run_application(build_application(plan, removed, options_of_removed), plan, proxy.url)
+        with hold_serve_lock():
+            proxy = start_proxy(plan.config, detached=True)
+            begin_phase(describe_loading(plan))
+            submit_application(build_application(plan, removed, options_of_removed), plan.config)
+        url = proxy.make_url(plan.config.route_prefix)
+        wait_for_application(plan, url)
         if removed:
-            run_application(build_application(plan), plan, proxy.url)
+            submit_application(build_application(plan), plan.config)
+            wait_for_application(plan, url)
     except BaseException as error:
+        if proxy is None:  # nothing has changed
+            raise
         if previous is None:
-            serve.delete(APP_NAME)
+            serve.delete(plan.config.app_name)
             if proxy.kind != "running":
                 shut_down_if_empty()
             raise
         logger.warning("the new version failed; the previous one keeps serving")
         begin_phase("restoring the previous version")
-        run_application(build_application(previous, options=options), previous, proxy.url)
+        submit_application(build_application(previous, options=options), previous.config)
+        wait_for_application(previous, proxy.make_url(previous.config.route_prefix))
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version keeps serving.") from None
         raise
-    begin_phase(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
+    begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
+
+
+def _check_same_route_prefix(plan: ServePlan, running: ServePlan) -> None:
+    """Raises ServingError if the plan would move the application, whose clients would then get 404."""
+    prefix = running.config.route_prefix
+    if plan.config.route_prefix != prefix:
+        problem = f"would move the {describe_application(running.config.app_name)} away from its clients."
+        remedy = f"To upgrade it, set route_prefix={prefix}. {OWN_APPLICATION_REMEDY}"
+        raise ServingError(f"route_prefix {plan.config.route_prefix}", problem, remedy)
 
 
 def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
@@ -195,12 +250,12 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
     """
     if plan.has_gateway == running.has_gateway:
         return
-    remedy = "Delete the application first: raylm deploy --delete"
+    remedy = OWN_APPLICATION_REMEDY
     if plan.has_gateway:
         difference = "the application runs without a gateway, and the new version with one."
     else:
         difference = "the application runs with a gateway, and the new version without one."
-        remedy = f"Set gateway=always. Or: {remedy}"
+        remedy = f"Set gateway=always. {remedy}"
     raise ServingError("gateway", f"{difference} Serve cannot change that in place.", remedy)
 
 
@@ -227,17 +282,27 @@ def _fingerprint_files(paths: Sequence[str]) -> dict[str, str]:
     return {path: fingerprint_content(File(path)) for path in paths if os.path.isfile(path)}
 
 
-def _describe_running() -> Deployment:
-    application = find_application()
+def _describe_running(app_name: str) -> Deployment:
+    """Raises ServingError if the application does not exist, or raylm has not made it."""
+    application = find_application(app_name)
     proxy = find_proxy()
     if application is None or proxy is None:
-        raise ServingError("cluster", "has nothing deployed.", "Deploy a model: raylm deploy MODEL")
-    running = read_running_plans()[0]
-    stored = revisions.read_with_running(running)
+        if list_raylm_applications():
+            raise ServingError("cluster", f"has no application {app_name!r}. {_describe_applications()}")
+        raise ServingError("cluster", "has nothing deployed by raylm.", "Deploy a model: raylm deploy MODEL")
+    running = None
+    try:
+        running = read_running_plans(app_name)[0]
+    except ServingError as error:
+        if not is_raylm_application(app_name):
+            raise ServingError(error.where, error.problem, "raylm shows and changes only its own.") from None
+        logger.warning("%s", error.problem)  # it must stay possible to list and delete the application
+    stored = revisions.read_with_running(app_name, running)
     return Deployment(
-        url=proxy.url,
-        revision=stored[-1].number,
-        models=[list(model.names) for model in running.models],
+        app_name=app_name,
+        url=proxy.make_url(list_route_prefixes().get(app_name) or "/"),
+        revision=stored[-1].number if stored else 1,
+        models=[list(model.names) for model in running.models] if running else [],
         status=str(application.status.value),
         replicas={
             name: sum(count for state, count in deployment.replica_states.items() if state == "RUNNING")
@@ -263,28 +328,3 @@ def _connect_to_cluster(address: str | None) -> Iterator[None]:
     with connect_to_ray(target, num_cpus=0):
         hide_serve_log()
         yield
-
-
-class _LockActor:
-    """An actor that serves as a lock: only one process can create it by its name. It ends with that process."""
-
-
-@contextmanager
-def _hold_deploy_lock() -> Iterator[None]:
-    """Holds the cluster's deployment lock. Raises ServingError if another process holds it."""
-    import ray
-
-    lock = None
-    deadline = time.monotonic() + _LOCK_TIMEOUT_S
-    while lock is None:
-        try:
-            lock = ray.remote(num_cpus=0)(_LockActor).options(name=_LOCK_NAME, namespace=_LOCK_NAME).remote()
-        except ValueError:  # the name is in use, and stays so for a moment after its process has ended
-            if time.monotonic() > deadline:
-                problem = "another raylm deploy is changing the application."
-                raise ServingError("cluster", problem, "Wait until it has finished.") from None
-            time.sleep(_POLL_S)
-    try:
-        yield
-    finally:
-        ray.kill(lock)

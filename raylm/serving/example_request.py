@@ -20,7 +20,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
 
     The shell reads the API key, so the command does not contain it.
 
-    url: `http://HOST:PORT`.
+    url: `http://HOST:PORT`, with the route prefix.
     model: name that clients send as `model`.
     """
     body: dict[str, Any]

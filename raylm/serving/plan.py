@@ -104,7 +104,8 @@ class ServePlan(BaseConfig):
             }
             for model in self.models
         ]
-        return {"host": self.config.host, "port": self.config.port, "gateway": self.has_gateway, "models": models}
+        address = {key: getattr(self.config, key) for key in ("app_name", "route_prefix", "host", "port")}
+        return {**address, "gateway": self.has_gateway, "models": models}
 
 
 def plan_server(

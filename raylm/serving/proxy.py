@@ -11,14 +11,16 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
-from raylm.utils.cluster import call_on_nodes, list_other_nodes
+from raylm.serving.locks import hold_serve_lock
+from raylm.serving.status import list_applications
+from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
 from raylm.utils.urls import LOOPBACK
 
@@ -52,17 +54,26 @@ class HttpProxy:
         scheme = "https" if self.has_tls else "http"
         return f"{scheme}://{host}:{self.port}"
 
+    def make_url(self, route_prefix: str) -> str:
+        """Returns the URL of an application, without a final slash."""
+        return self.url + route_prefix.removesuffix("/")
+
 
 @contextmanager
 def run_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
-    """Calls `start_proxy`, and shuts Serve down at the end of the block if that call has started it."""
+    """Calls `start_proxy`. If that has started Serve, calls `shut_down_if_empty` at the end of the block."""
+    from ray.exceptions import RayError
+
     proxy = start_proxy(config, detached=False)
     try:
         yield proxy
     finally:
         if proxy.kind != "running":
-            shut_down_serve(SHUTDOWN_TIMEOUT_S)
-            shutil.rmtree(proxy.private_folder, ignore_errors=True)
+            is_in_use = False
+            with suppress(RayError):  # Ray has ended, and Serve with it
+                is_in_use = not shut_down_if_empty()
+            if not is_in_use:
+                shutil.rmtree(proxy.private_folder, ignore_errors=True)
 
 
 def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
@@ -90,7 +101,8 @@ def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
     # Mode 700, because HAProxy's admin socket has no access control. TMPDIR can be too long for the path of a socket.
     private_folder = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, private_folder)
-    drains = detached or any(model.is_autoscaled for model in (config, *config.models))
+    may_be_upgraded = detached or not uses_local_ray()  # on a cluster, others may add applications to this Serve
+    drains = may_be_upgraded or any(model.is_autoscaled for model in (config, *config.models))
     variables = make_controller_environment(proxy, private_folder, port=config.port, drains=drains)
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
@@ -126,12 +138,14 @@ def find_proxy() -> HttpProxy | None:
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
 
 
-def shut_down_if_empty() -> None:
-    """Shuts Serve down if no application runs on it."""
-    from ray import serve
-
-    if not serve.status().applications:
+def shut_down_if_empty() -> bool:
+    """Shuts Serve down and returns True, unless an application runs on it."""
+    with hold_serve_lock():
+        if names := list(list_applications()):
+            logger.info("Ray Serve keeps running for: %s", ", ".join(names))
+            return False
         shut_down_serve(SHUTDOWN_TIMEOUT_S)
+        return True
 
 
 def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:

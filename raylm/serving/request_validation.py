@@ -11,6 +11,7 @@ from pydantic import JsonValue
 
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.vllm_errors import make_validation_error
+from raylm.serving.middleware.asgi import get_route
 from raylm.serving.recording.recorder import assign_id
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def add_request_validation(
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
-        only_counts_tokens = raw_request.url.path not in _GENERATING_ROUTES
+        only_counts_tokens = get_route(raw_request.scope) not in _GENERATING_ROUTES
         allows_auto = supports_auto_tool_choice or only_counts_tokens
         invalid = find_too_many_entries(body) or check_tools(body, allows_auto) or find_costly_schema(body)
         if invalid:

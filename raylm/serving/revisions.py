@@ -1,4 +1,4 @@
-"""The plans that were deployed, without secrets, stored on the cluster for as long as it runs.
+"""The plans that were deployed, without secrets, stored for each application for as long as the cluster runs.
 
 They are in Ray's internal key-value store on the head node, where Serve stores its own state too, so any client of the
 cluster can roll back. They do not say what runs (running_plan.py).
@@ -20,7 +20,6 @@ from raylm.serving.plan import ServePlan
 from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
 
 MAX_REVISIONS = 10
-_KEY = b"plans"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,18 +71,18 @@ class Revision:
         return config
 
 
-def read() -> list[Revision]:
-    """Returns the stored revisions, oldest first."""
-    stored = read_from_cluster(_KEY)
+def read(app_name: str) -> list[Revision]:
+    """Returns the stored revisions of an application, oldest first."""
+    stored = read_from_cluster(_make_key(app_name))
     return [Revision(**{"format": None, **fields}) for fields in json.loads(stored)] if stored else []
 
 
-def read_with_running(running: ServePlan | None) -> list[Revision]:
+def read_with_running(app_name: str, running: ServePlan | None) -> list[Revision]:
     """Returns the stored revisions, followed by the running plan if it is not the last one.
 
     That happens if another program has deployed it, or if `raylm deploy` was killed.
     """
-    stored = read()
+    stored = read(app_name)
     if running is None or (stored and stored[-1].describes(running)):
         return stored
     return add_revision(stored, running)
@@ -97,11 +96,16 @@ def add_revision(stored: list[Revision], plan: ServePlan) -> list[Revision]:
 
 
 def append(plan: ServePlan) -> None:
-    """Stores a plan as the newest revision."""
-    write(add_revision(read(), plan))
+    """Stores a plan as the newest revision of its application."""
+    app_name = plan.config.app_name
+    write(app_name, add_revision(read(app_name), plan))
 
 
-def write(stored: list[Revision]) -> None:
-    """Replaces the stored revisions."""
+def write(app_name: str, stored: list[Revision]) -> None:
+    """Replaces the stored revisions of an application."""
     entries = [asdict(revision) for revision in stored[-MAX_REVISIONS:]]
-    write_to_cluster(_KEY, json.dumps(entries).encode())
+    write_to_cluster(_make_key(app_name), json.dumps(entries).encode())
+
+
+def _make_key(app_name: str) -> bytes:
+    return f"plans/{app_name}".encode()

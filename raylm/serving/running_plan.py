@@ -1,4 +1,4 @@
-"""Asks the running application for its plan, whichever program has started it.
+"""Asks a running application for its plan, whichever program has started it.
 
 Each deployment gets the plan as an argument of its constructor (application.py). Serve keeps the arguments while the
 version is the same, so a deployment's plan is current only for its own part: one model, or keys, limits and the list of
@@ -6,14 +6,15 @@ models. Serve's `user_config` is not used, because a replica gets no requests wh
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.plan import DIRECT_DEPLOYMENT, ServePlan
-from raylm.serving.status import APP_NAME, find_application
-from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target
+from raylm.serving.status import OWN_APPLICATION_REMEDY, find_application, list_applications
+from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, read_deployment_target, read_pickled_kwargs
 
 if TYPE_CHECKING:
     from ray.serve.schema import DeploymentStatusOverview
@@ -21,37 +22,66 @@ if TYPE_CHECKING:
 _REPLICA_TIMEOUT_S = 30.0
 
 
-def read_running_plans() -> list[ServePlan]:
+def list_raylm_applications() -> list[str]:
+    """Returns the names of the applications that raylm has made, in alphabetical order."""
+    applications = list_applications()
+    return sorted(name for name in applications if _has_raylm_deployments(name, applications[name].deployments))
+
+
+def is_raylm_application(app_name: str) -> bool:
+    """Returns whether raylm has made an application, also by a Serve configuration. False until Serve has built it."""
+    application = find_application(app_name)
+    return application is not None and _has_raylm_deployments(app_name, application.deployments)
+
+
+def read_running_plans(app_name: str) -> list[ServePlan]:
     """Returns the plan that serves requests and, during an upgrade, the one that is starting. Empty if nothing runs.
 
-    Raises ServingError if it cannot find out what runs, or if another application has the route.
+    Raises ServingError if raylm has not made the application, or cannot find out what it runs.
     """
-    application = find_application()
+    application = find_application(app_name)
     if application is None:
-        _check_route_is_free()
         return []
     deployments = application.deployments
+    if not _has_raylm_deployments(app_name, deployments):
+        problem = f"runs an application {app_name!r} that raylm has not made, or that Serve is still building."
+        raise ServingError("cluster", problem, OWN_APPLICATION_REMEDY)
 
     def read_serving(name: str) -> ServePlan:
-        target = _read_target(name)
+        target = _read_target(app_name, name)
         if not _has_older_replicas(deployments[name]):
             return target
-        return next((plan for plan in _read_from_replicas(name) if plan != target), target)
+        return next((plan for plan in _read_from_replicas(app_name, name) if plan != target), target)
 
     try:
         plans = [_assemble_plan(deployments, read_serving)]
         if application.status == "DEPLOYING":
-            plans.append(_assemble_plan(deployments, _read_target))
-        ingress = read_deployment_target(
-            GATEWAY_DEPLOYMENT if GATEWAY_DEPLOYMENT in deployments else DIRECT_DEPLOYMENT, APP_NAME
-        )
+            plans.append(_assemble_plan(deployments, partial(_read_target, app_name)))
+        ingress = read_deployment_target(_get_ingress_name(deployments), app_name)
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
-            f"cannot find out what the application {APP_NAME!r} runs ({type(error).__name__}: {first_line(error)}). "
-            "It is still being built, or another version of raylm or another program has started it."
+            f"cannot find out what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
+            "It is changing, or another version of raylm has started it."
         )
-        raise ServingError("cluster", problem, "Try again, or delete it first: raylm deploy --delete") from None
+        raise ServingError("cluster", problem, f"Try again, or use that version. {OWN_APPLICATION_REMEDY}") from None
+    # The builder of a Serve configuration learns neither of them.
+    address = {"app_name": app_name, "route_prefix": list_route_prefixes().get(app_name) or "/"}
+    plans = [plan.model_copy(update={"config": plan.config.model_copy(update=address)}) for plan in plans]
     return [_add_key_from_environment(plan, ingress) for plan in plans]
+
+
+def find_target_plan(app_name: str) -> ServePlan | None:
+    """Returns the plan with which Serve starts the replicas of an application, without asking a replica.
+
+    Returns None if the application does not exist, raylm has not made it, or this version cannot read its plan.
+    """
+    application = find_application(app_name)
+    if application is None or not _has_raylm_deployments(app_name, application.deployments):
+        return None
+    try:
+        return _assemble_plan(application.deployments, partial(_read_target, app_name))
+    except Exception:  # as in `read_running_plans`
+        return None
 
 
 def read_running_options(running: ServePlan) -> DeploymentOptions:
@@ -60,11 +90,25 @@ def read_running_options(running: ServePlan) -> DeploymentOptions:
 
     The plan does not determine them: `serve deploy` gives deployments its own version, and the settings of its file.
     """
-    application = find_application()
+    app_name = running.config.app_name
+    application = find_application(app_name)
     deployments = application.deployments if application else {}
     names = {GATEWAY_DEPLOYMENT, *(model.deployment for model in running.models)} & deployments.keys()
     settled = [name for name in names if not _has_older_replicas(deployments[name])]
-    return {name: read_deployment_target(name, APP_NAME).options for name in settled}
+    return {name: read_deployment_target(name, app_name).options for name in settled}
+
+
+def _has_raylm_deployments(app_name: str, deployments: Mapping[str, "DeploymentStatusOverview"]) -> bool:
+    """Returns whether all deployments have raylm's names, and the one that clients reach has got a ServePlan."""
+    ingress = _get_ingress_name(deployments)
+    others = [name for name in deployments if name != ingress]
+    if ingress not in deployments or not all(name.startswith(f"{DIRECT_DEPLOYMENT}-") for name in others):
+        return False
+    return ServePlan.__module__.encode() in read_pickled_kwargs(ingress, app_name)
+
+
+def _get_ingress_name(deployments: Mapping[str, "DeploymentStatusOverview"]) -> str:
+    return GATEWAY_DEPLOYMENT if GATEWAY_DEPLOYMENT in deployments else DIRECT_DEPLOYMENT
 
 
 def _has_older_replicas(deployment: "DeploymentStatusOverview") -> bool:
@@ -95,22 +139,15 @@ def _assemble_plan(
     return plan.model_copy(update={"config": config, "models": tuple(models)})
 
 
-def _read_target(deployment: str) -> ServePlan:
+def _read_target(app_name: str, deployment: str) -> ServePlan:
     """Returns the plan with which Serve starts replicas. Needs no replica: a model may be scaled to zero, or dead."""
-    plan: ServePlan = read_deployment_target(deployment, APP_NAME).init_kwargs["plan"]
+    plan: ServePlan = read_deployment_target(deployment, app_name).init_kwargs["plan"]
     return plan
 
 
-def _read_from_replicas(deployment: str) -> list[ServePlan]:
+def _read_from_replicas(app_name: str, deployment: str) -> list[ServePlan]:
     """Returns the plans of the running replicas. During and after a failed upgrade, they differ from the target."""
     from ray import serve
 
-    handle = serve.get_deployment_handle(deployment, APP_NAME)
+    handle = serve.get_deployment_handle(deployment, app_name)
     return list(handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S))
-
-
-def _check_route_is_free() -> None:
-    for name, route_prefix in list_route_prefixes().items():
-        if route_prefix == "/":
-            remedy = f"Delete it, or give it the name {APP_NAME} in its Serve configuration."
-            raise ServingError("cluster", f"runs the application {name!r} at the route /.", remedy)

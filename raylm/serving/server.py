@@ -3,21 +3,32 @@
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ServingError
 from raylm.runs.progress import show_phases
 from raylm.serving import revisions
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
 from raylm.serving.example_request import make_curl_command
+from raylm.serving.locks import hold_application_lock, hold_serve_lock
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
-from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, is_ready, run_application
+from raylm.serving.running_plan import find_target_plan
+from raylm.serving.sharing import check_other_applications, describe_application
+from raylm.serving.status import (
+    OWN_APPLICATION_REMEDY,
+    describe_loading,
+    find_application,
+    hide_serve_log,
+    is_ready,
+    submit_application,
+    wait_for_application,
+)
 from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.formatting import join_names
 
@@ -31,7 +42,8 @@ class Endpoint:
     """A running server."""
 
     url: str
-    """`http://HOST:PORT`, or https with TLS; OpenAI clients use `url + "/v1"`. In a browser, it is a chat page."""
+    """`http://HOST:PORT`, or https with TLS, followed by the route prefix if it is not /. OpenAI clients use
+    `url + "/v1"`. In a browser, it is a chat page."""
     model: str
     """Name that clients send as `model`. With several models, the name of the first."""
     proxy: str
@@ -42,12 +54,14 @@ class Endpoint:
     """All names that clients can send as `model` when the server starts: models, aliases and adapters."""
     example: str = ""
     """A curl command for a first request."""
+    app_name: str = DEFAULT_APP_NAME
+    """Name of the Serve application."""
 
     def wait(self) -> None:
         """Blocks until interrupted. Raises ServingError if the application is deleted or fails permanently."""
         while True:
             time.sleep(_POLL_S)
-            application = find_application()
+            application = find_application(self.app_name)
             # After an upgrade that failed, the previous replicas still respond.
             has_failed = application and application.status == "DEPLOY_FAILED" and not is_ready(self.url)
             if application is None or application.status == "DELETING" or has_failed:
@@ -60,7 +74,9 @@ def plan_endpoint(config: ServeConfig) -> ServePlan:
     if is_local(address):
         return plan_server(config)
     with connect_to_ray(address, num_cpus=0):
-        return plan_server(config)
+        plan = plan_server(config)
+        _check_application_is_new(plan)
+        return plan
 
 
 @contextmanager
@@ -68,8 +84,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     """Serves models with OpenAI's routes until the block ends. Listens on loopback unless `host` is set.
 
     Uses the connected Ray, else `cluster_address` or RAY_ADDRESS, else starts a local Ray. Ctrl-C and SIGTERM end the
-    block, the application and every process that it started. Raises ConfigError, ModelError, ClusterError or
-    ServingError; if an engine fails to start, the error has its reason.
+    block, the application and every process that it started. Other applications keep running, and Serve with them.
+    Raises ConfigError, ModelError, ClusterError or ServingError; if an engine fails to start, the error has its reason.
     """
     has_own_ray = is_local(config.cluster_address)
     early_plan = None
@@ -82,51 +98,67 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         startup,  # ends the progress if Ray does not start
         clean_up_processes(has_own_ray=has_own_ray) as children,
         connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1),
+        ExitStack() as cleanup,
     ):
         begin_phase("starting Ray Serve")
         hide_serve_log()
         plan = early_plan or plan_server(config)
-        if find_application() is not None:
-            remedy = "Delete it first: raylm deploy --delete"
-            raise ServingError("cluster", f"already runs an application {APP_NAME!r}.", remedy)
-        with run_proxy(config) as proxy, _delete_at_exit(children), startup:
-            children.temporary_folder = proxy.private_folder
-            begin_phase(describe_loading(plan))
-            run_application(build_application(plan), plan, proxy.url)
-            begin_phase(f"{join_names(plan.names)}: ready at {proxy.url}/v1")
-            startup.close()
-            first = plan.models[0]
-            adapter = first.adapter_names[0] if first.args.adapter else None
-            name = adapter or first.names[0]
-            with _store_revision(plan):
-                example = make_curl_command(first.args, config.api_key_file, proxy.url, name)
-                models = tuple(plan.names)
-                yield Endpoint(proxy.url, first.names[0], proxy.kind, adapter, models, example)
+        with startup, hold_application_lock(config.app_name):
+            _check_application_is_new(plan)
+            with hold_serve_lock():
+                proxy = cleanup.enter_context(run_proxy(config))
+                children.temporary_folder = proxy.private_folder
+                begin_phase(describe_loading(plan))
+                # With this revision, `raylm deploy` can roll back to the server. It replaces those of an earlier one.
+                revisions.write(config.app_name, revisions.add_revision([], plan))
+                cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan)))
+                submit_application(build_application(plan), config)
+            url = proxy.make_url(config.route_prefix)
+            wait_for_application(plan, url)
+            begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
+        first = plan.models[0]
+        adapter = first.adapter_names[0] if first.args.adapter else None
+        example = make_curl_command(first.args, config.api_key_file, url, adapter or first.names[0])
+        yield Endpoint(url, first.names[0], proxy.kind, adapter, tuple(plan.names), example, config.app_name)
+
+
+def _check_application_is_new(plan: ServePlan) -> None:
+    """Raises ServingError if an application has the plan's name, or conflicts with it."""
+    app_name = plan.config.app_name
+    if find_application(app_name) is not None:
+        raise ServingError("cluster", f"already runs an {describe_application(app_name)}.", OWN_APPLICATION_REMEDY)
+    check_other_applications(plan)
+
+
+def _is_replaced(plan: ServePlan) -> bool:
+    """Returns whether another program has deployed an application under the name of the plan's."""
+    app_name = plan.config.app_name
+    application = find_application(app_name)
+    if application is None:
+        return False
+    if len(revisions.read(app_name)) != 1:
+        return True
+    if not application.deployments:  # Serve creates them a moment after the application
+        return False
+    target = find_target_plan(app_name)
+    return target is None or [model.version for model in target.models] != [model.version for model in plan.models]
 
 
 @contextmanager
-def _store_revision(plan: ServePlan) -> Iterator[None]:
-    """Stores the plan on the cluster during the block.
-
-    `raylm deploy` can then replace the server, restore it if the new version fails, and roll back to it.
-    """
-    revisions.write([])  # removes the revisions of an earlier application
-    revisions.append(plan)
-    try:
-        yield
-    finally:
-        revisions.write([])
-
-
-@contextmanager
-def _delete_at_exit(children: ChildProcesses) -> Iterator[None]:
-    """Deletes the application at the end of the block. Records its processes first."""
+def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callable[[], bool]) -> Iterator[None]:
+    """Deletes the application and its revisions at the end of the block, unless it has been replaced. Records its
+    processes first."""
     from ray import serve
 
     try:
         yield
     finally:
         children.record()
-        logger.info("stopping the server")
-        serve.delete(APP_NAME)
+        if is_replaced():
+            logger.warning("not deleting the %s: another program has deployed it", describe_application(app_name))
+        else:
+            logger.info("stopping the server")
+            if find_application(app_name) is not None:
+                serve.delete(app_name)
+            revisions.write(app_name, [])
         children.record()  # each change starts a new HAProxy process

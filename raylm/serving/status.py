@@ -1,13 +1,15 @@
-"""The running Serve application: its state, and whether it responds."""
+"""The running Serve applications: their state, and whether they respond."""
 
 import logging
 import re
 import time
 from typing import TYPE_CHECKING
 
+from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError, last_line
 from raylm.serving.plan import ServePlan
 from raylm.utils.formatting import join_names
+from raylm.utils.ray_internals import is_serve_running
 
 if TYPE_CHECKING:
     from ray.serve import Application
@@ -15,16 +17,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-APP_NAME = "raylm"
+OWN_APPLICATION_REMEDY = "To run next to it, set app_name and route_prefix to values of your own."
 _POLL_S = 0.5  # polling Serve uses CPU time that the starting engine needs
 _HEALTH_TIMEOUT_S = 2.0
 
 
-def find_application() -> "ApplicationStatusOverview | None":
-    """Returns Serve's status of our application, or None if it does not exist."""
+def list_applications() -> "dict[str, ApplicationStatusOverview]":
+    """Returns Serve's status of each application by name, also of those that raylm has not made."""
     from ray import serve
 
-    return serve.status().applications.get(APP_NAME)
+    return serve.status().applications if is_serve_running() else {}
+
+
+def find_application(app_name: str) -> "ApplicationStatusOverview | None":
+    """Returns Serve's status of an application, or None if it does not exist."""
+    return list_applications().get(app_name)
 
 
 def describe_loading(plan: ServePlan) -> str:
@@ -32,20 +39,29 @@ def describe_loading(plan: ServePlan) -> str:
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
 
-def run_application(app: "Application", plan: ServePlan, url: str) -> None:
-    """Starts or replaces the application, and returns when it responds at `url`.
+def submit_application(app: "Application", config: ServeConfig) -> None:
+    """Asks Serve to start or replace the application. Raises ServingError if Serve refuses it."""
+    from ray import serve
+    from ray.serve.exceptions import RayServeException
+
+    target = serve.RunTarget(app, name=config.app_name, route_prefix=config.route_prefix)
+    try:
+        serve.run_many([target], wait_for_applications_running=False)
+    except RayServeException as error:  # for example, another program has just taken the prefix
+        raise ServingError(f"application {config.app_name!r}", last_line(error)) from None
+
+
+def wait_for_application(plan: ServePlan, url: str) -> None:
+    """Returns when the submitted application responds at `url`, which includes its route prefix.
 
     Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the engine's
     reason as soon as Serve reports a failure, or after `start_timeout_s`.
     """
-    from ray import serve
-
-    serve.run_many([serve.RunTarget(app, name=APP_NAME, route_prefix="/")], wait_for_applications_running=False)
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"
     message = ""
     deadline = time.monotonic() + plan.config.start_timeout_s
     while time.monotonic() < deadline:
-        if application := find_application():
+        if application := find_application(plan.config.app_name):
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
             previous = message
             message = "\n".join(filter(None, parts))

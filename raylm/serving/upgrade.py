@@ -16,6 +16,7 @@ from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
+from raylm.serving.status import OWN_APPLICATION_REMEDY
 from raylm.utils.urls import hide_secrets
 
 _SettingValue = str | float | list[str] | None
@@ -71,9 +72,12 @@ def check_upgrade(running: ServePlan, plan: ServePlan, explicit: Collection[str]
         f"  {feature.subject}. To keep: {feature.keep}. To drop: {feature.drop}." for feature in dict.fromkeys(dropped)
     ]
     arguments = [feature.argument for feature in dropped if feature.argument]
+    if any(_list_dropped_names(model, plan) for model in running.models):
+        lines.append(OWN_APPLICATION_REMEDY)
     if len(arguments) == len(dropped):
         lines.append(f"To keep all of them, add: {' '.join(dict.fromkeys(arguments))}")
-    problem = "\n".join(["has changed nothing, because the running server would lose:", *lines])
+    heading = f"has changed nothing, because the application {running.config.app_name!r} would lose:"
+    problem = "\n".join([heading, *lines])
     raise ServingError("raylm deploy", problem)
 
 
@@ -110,8 +114,10 @@ def _find_dropped_in_model(
 ) -> Iterator[_DroppedFeature]:
     """Compares a running model with each model that gets one of its names or its records."""
     is_single = len(running.models) == len(plan.models) == 1
-    remaining = {name for model in plan.models for name in model.names} | set(plan.config.drop_names)
-    dropped_names = [name for name in old.names if name not in remaining]
+    dropped_names = _list_dropped_names(old, plan)
+    # One list for all models, because a second `drop_names` on a command line would replace the first.
+    all_dropped_names = [name for model in running.models for name in _list_dropped_names(model, plan)]
+    drop = _format_override("drop_names", [*plan.config.drop_names, *all_dropped_names])
     has_successor = False
     for index, new in enumerate(plan.models):
         keys = {key.removeprefix(f"models.{index}.") for key in explicit}
@@ -119,40 +125,35 @@ def _find_dropped_in_model(
         is_successor = is_single or not set(old.names).isdisjoint(new.names)
         if is_successor:
             has_successor = True
-            yield from _find_dropped_names(old, new, dropped_names, keys, entry, may_rename=is_single)
+            yield from _find_dropped_names(old, dropped_names, drop, entry)
             yield from _find_dropped_adapters(old, new, keys, entry)
         if is_successor or (old.args.record and old.args.record == new.args.record):
             yield from _find_dropped_recording(old.args, new.args, keys, entry)
     if dropped_names and not has_successor:
         settings = json.dumps(hide_secrets(old.args.model_dump(mode="json", exclude_defaults=True)))
         keep = f"deploy a YAML file whose `models` has {settings}"
-        yield _DroppedFeature(f"the model {old.args.name}", keep, _format_override("drop_names", dropped_names))
+        yield _DroppedFeature(f"the model {old.args.name}", keep, drop)
+
+
+def _list_dropped_names(old: PlannedModel, plan: ServePlan) -> list[str]:
+    """Returns the names of a running model that neither the plan nor its `drop_names` has.
+
+    A new `name` is not enough to drop the old one: its author may not know that the application has other clients.
+    """
+    remaining = {name for model in plan.models for name in model.names} | set(plan.config.drop_names)
+    return [name for name in old.names if name not in remaining]
 
 
 def _find_dropped_names(
-    old: PlannedModel,
-    new: PlannedModel,
-    dropped_names: list[str],
-    explicit: Collection[str],
-    entry: str,
-    *,
-    may_rename: bool,
+    old: PlannedModel, dropped_names: list[str], drop: str, entry: str
 ) -> Iterator[_DroppedFeature]:
-    """Compares the name and the aliases.
-
-    dropped_names: names of `old` that no model has any more.
-    may_rename: whether an explicit `name` replaces the name.
-    """
+    """Compares the name and the aliases. drop: the override that drops them."""
     name = old.names[0]
-    if name in dropped_names and not (may_rename and "name" in explicit):
-        drop = _format_override("drop_names", [name])
-        if may_rename:
-            drop = _format_override("name", new.args.name)
+    if name in dropped_names:
         yield _describe_dropped_setting(f"the model name {name}", "name", name, entry, drop=drop)
-    if "aliases" not in explicit and not set(dropped_names).isdisjoint(old.args.aliases):
-        yield _describe_dropped_setting(
-            "aliases", "aliases", old.args.aliases, entry, drop=_format_override("aliases", [])
-        )
+    if aliases := [alias for alias in old.args.aliases if alias in dropped_names]:
+        subject = f"the aliases {', '.join(aliases)}"
+        yield _describe_dropped_setting(subject, "aliases", old.args.aliases, entry, drop=drop)
 
 
 def _find_dropped_adapters(

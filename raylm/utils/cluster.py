@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import format_count
-from raylm.utils.ray_internals import has_started_ray, hide_authentication_log, init_local_ray, keep_sigterm_handler
+from raylm.utils.ray_internals import (
+    fetch_session_name,
+    has_started_ray,
+    hide_authentication_log,
+    init_local_ray,
+    keep_sigterm_handler,
+    list_local_clusters,
+)
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -48,6 +55,7 @@ _IMPORT_ENVIRONMENT = {
 """Variables that Ray reads when it is imported."""
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
+_JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
 
@@ -118,6 +126,7 @@ def _connect(
     quiet_ray()
     remote = address or os.environ.get("RAY_ADDRESS")
     if remote:
+        remote = _resolve_dashboard_url(remote)
         check_address(remote)
         try:
             with keep_sigterm_handler():
@@ -185,13 +194,9 @@ def check_address(address: str | None) -> None:
     address = address or os.environ.get("RAY_ADDRESS")
     if not address or (ray and ray.is_initialized()):
         return
-    job = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
-    scheme = address.partition("://")[0]
-    if scheme in ("http", "https"):
-        problem = "is the address of Ray's dashboard, which only accepts jobs."
-        raise ClusterError(f"Ray cluster {address}", problem, f"{job} On a node of the cluster, use HOST:6379.")
-    if scheme == "ray":
-        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", job)
+    address = _resolve_dashboard_url(address)
+    if address.startswith("ray://"):
+        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", _JOB_REMEDY)
     host, _, port = address.rpartition(":")
     if not port.isdigit():  # `auto`
         return
@@ -200,7 +205,27 @@ def check_address(address: str | None) -> None:
     except OSError as error:
         raise _make_connection_error(address, error) from None
     if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
-        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", job)
+        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", _JOB_REMEDY)
+
+
+def _resolve_dashboard_url(address: str) -> str:
+    """Returns `HOST:PORT` of the cluster behind the URL of a dashboard, and other addresses unchanged.
+
+    Raises ClusterError unless this machine is a node of that cluster. A port of this machine may be forwarded to
+    another cluster, so the host in the URL does not show that.
+    """
+    if not address.startswith(("http://", "https://")):
+        return address
+    clusters = list_local_clusters()
+    try:
+        session_name = fetch_session_name(address) if clusters else ""
+    except (OSError, ValueError, KeyError) as error:
+        raise _make_connection_error(address, error) from None
+    if session_name not in clusters:
+        problem = "is the address of a dashboard, and this machine is not a node of its cluster."
+        remedy = f"{_JOB_REMEDY} Or unset RAY_ADDRESS to run on this machine."
+        raise ClusterError(f"Ray cluster {address}", problem, remedy)
+    return clusters[session_name]
 
 
 def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:

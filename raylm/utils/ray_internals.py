@@ -4,6 +4,7 @@ Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if a
 Ray is imported in the functions, so importing this module takes no time.
 """
 
+import json
 import logging
 import signal
 import threading
@@ -31,11 +32,11 @@ _STARTING_STATES = ("InitializingState", "SchedulingState", "ReschedulingState",
 _REPLICA_OPTIONS = ("ray_actor_options", "placement_group_bundles", "placement_group_strategy", "max_replicas_per_node")
 
 # While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
-# request /health need a response instead: with this header, Ray responds with 408 after two seconds, and HAProxy
-# changes that to 503.
+# request /health, also below a route prefix, need a response instead: with this header, Ray responds with 408 after two
+# seconds, and HAProxy changes that to 503.
 _HEALTH_RULES = """
-    http-request set-var(txn.is_health) bool(true) if { path /health }
-    http-request set-header x-request-timeout-seconds 2 if { path /health }
+    http-request set-var(txn.is_health) bool(true) if { path_end /health }
+    http-request set-header x-request-timeout-seconds 2 if { path_end /health }
     http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
     default-server"""
 HAPROXY_TEMPLATE_ADDITIONS = {
@@ -122,6 +123,33 @@ def read_started_cluster_address() -> str | None:
     from ray._private.utils import read_ray_address
 
     return read_ray_address()
+
+
+def list_local_clusters() -> dict[str, str]:
+    """Returns session name -> `HOST:PORT` of each cluster that has a node on this machine. Only the command line of a
+    raylet has both without a connection."""
+    import psutil
+
+    clusters = {}
+    for process in psutil.process_iter(["name"]):
+        if process.info["name"] != "raylet":
+            continue
+        with suppress(psutil.Error, KeyError):  # it has ended, or belongs to another version of Ray
+            options = dict(word.split("=", 1) for word in process.cmdline() if "=" in word)
+            clusters[options["--session-name"]] = options["--gcs-address"]
+    return clusters
+
+
+def fetch_session_name(dashboard_url: str) -> str:
+    """Returns the name of the cluster behind a dashboard. Ray's client for jobs does not return it, and only a private
+    function finds the token. Raises OSError, and ValueError or KeyError if another program responds."""
+    from urllib.request import ProxyHandler, Request, build_opener
+
+    from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
+
+    request = Request(f"{dashboard_url.rstrip('/')}/api/version", headers=get_auth_headers_if_auth_enabled({}))
+    with build_opener(ProxyHandler({})).open(request, timeout=10) as response:
+        return str(json.load(response)["session_name"])
 
 
 def remove_placement_group_by_id(group_id: str) -> None:
@@ -242,6 +270,19 @@ def read_deployment_target(deployment: str, application: str) -> DeploymentTarge
     return describe_deployment(info)
 
 
+def read_pickled_kwargs(deployment: str, application: str) -> bytes:
+    """Returns the keyword arguments of a deployment's constructor without unpickling them, which would run the code of
+    another program. Empty if the deployment no longer exists."""
+    client = _find_serve_client()
+    if client is None:
+        return b""
+    try:
+        info, _ = client.get_deployment_info(deployment, application)
+    except KeyError:
+        return b""
+    return info.replica_config.serialized_init_kwargs or b""
+
+
 def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
     """Converts Serve's own description of a deployment."""
     autoscaling = info.deployment_config.autoscaling_config
@@ -259,6 +300,12 @@ def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deploym
     """Returns a deployment with other options, which may include `version`. Serve accepts that only from itself, and
     without it would replace all replicas in each upgrade."""
     return deployment.options(**options, _internal=True)
+
+
+def is_serve_running() -> bool:
+    """Returns whether Serve runs on the connected cluster. After this call, `serve.status` no longer asks a Serve that
+    another program has shut down."""
+    return _find_serve_client() is not None
 
 
 def find_http_options() -> "HTTPOptions | None":
@@ -305,8 +352,9 @@ def shut_down_serve(timeout_s: float) -> None:
 
 
 def _find_serve_client() -> "ServeControllerClient | None":
-    from ray.serve._private.api import _get_global_client
+    from ray.serve.context import _check_cached_client_alive, _get_global_client
 
+    _check_cached_client_alive()  # forgets a dead controller
     return _get_global_client(raise_if_no_controller_running=False)
 
 

@@ -26,12 +26,12 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.serving import revisions
 from raylm.serving.deploy import (
     _connect_to_cluster,
-    _hold_deploy_lock,
     delete_deployment,
     deploy_app,
-    describe_deployment,
+    list_deployments,
     roll_back,
 )
+from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import Revision
 from tests.conftest import engine_processes
@@ -109,24 +109,29 @@ def test_what_is_recorded_is_found_from_any_folder(
 def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock of a driver that has ended is released."""
     with monkeypatch.context() as patched:
-        patched.setattr("raylm.serving.deploy._LOCK_TIMEOUT_S", 0.0)
+        patched.setattr("raylm.serving.locks._APPLICATION_TIMEOUT_S", 0.0)
         with (
-            _hold_deploy_lock(),
-            pytest.raises(ServingError, match=r"another raylm deploy is changing the application\. Wait until"),
+            hold_application_lock("raylm"),
+            hold_application_lock("other"),
+            pytest.raises(ServingError, match=r"another raylm command is changing the application 'raylm'\. Wait"),
         ):
             delete_deployment()
     address = ray_cluster.get_runtime_context().gcs_address
     holds = f"""
 import os, ray
 ray.init({address!r})
-from raylm.serving.deploy import _hold_deploy_lock
-_hold_deploy_lock().__enter__()
+from raylm.serving.locks import hold_application_lock
+hold_application_lock("raylm").__enter__()
 os.write(1, b"held")
 os._exit(9)
 """
     done = subprocess.run([sys.executable, "-c", holds], capture_output=True, text=True, timeout=120)
     assert done.stdout == "held", done.stderr
-    with _hold_deploy_lock(), pytest.raises(ServingError, match="another raylm deploy"), _hold_deploy_lock():
+    with (
+        hold_application_lock("raylm"),
+        pytest.raises(ServingError, match="another raylm command"),
+        hold_application_lock("raylm"),
+    ):
         pass
 
 
@@ -139,15 +144,15 @@ def remembered(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> Iter
     for model in (gone, served_model_dir):
         revisions.append(plan(model=str(model), name="m"))
     shutil.rmtree(gone)
-    yield revisions.read()
-    revisions.write([])
+    yield revisions.read("raylm")
+    revisions.write("raylm", [])
 
 
 def test_a_rollback_where_nothing_runs_uses_the_stored_revisions(remembered: list[Revision]) -> None:
     for _ in range(2):  # and forgets nothing when it fails
         with pytest.raises(ModelError, match="gone"):
             roll_back()
-    assert revisions.read() == remembered
+    assert revisions.read("raylm") == remembered
 
 
 def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
@@ -158,7 +163,7 @@ def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
         taken.listen()
         with pytest.raises(ServingError, match="port"):
             deploy_app(ServeConfig(model=str(served_model_dir), port=taken.getsockname()[1]))
-    assert revisions.read() == remembered
+    assert revisions.read("raylm") == remembered
 
 
 @pytest.mark.parametrize(
@@ -256,7 +261,7 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
             with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"):
                 deploy_app(version("broken"))
             assert text_of(first.url, "m") == two
-            assert (describe_deployment().revision, describe_deployment().status) == (2, "RUNNING")
+            assert [(each.revision, each.status) for each in list_deployments()] == [(2, "RUNNING")]
             back = roll_back()
             assert (back.revision, back.before) == (1, [])
             assert text_of(first.url, "m") == one
@@ -270,13 +275,13 @@ def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models
         assert deploy_app(version("two")).before == [1]
         serve.delete("raylm")
         with pytest.raises(ServingError, match="nothing deployed"):
-            describe_deployment()
+            list_deployments()
         assert roll_back().revision == 1
         assert text_of(first.url, "m") == one
     finally:
         delete_deployment()
     with pytest.raises(ServingError, match="nothing deployed"):
-        describe_deployment()
+        list_deployments()
 
 
 @pytest.mark.slow

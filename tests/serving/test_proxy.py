@@ -19,7 +19,7 @@ from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.plan import DIRECT_DEPLOYMENT, PlannedModel, ServePlan
 from raylm.serving.proxy import run_proxy
-from raylm.serving.status import run_application
+from raylm.serving.status import submit_application, wait_for_application
 from tests.ports import free_port
 from tests.serving.admission_support import access_lines
 from tests.waiting import wait_until
@@ -152,6 +152,7 @@ def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path)
     args = ModelArgs(model="m")
     model = PlannedModel(args=args, deployment=DIRECT_DEPLOYMENT, num_gpus=0, adapters={}, is_alone=True, version="1")
     plan = ServePlan(config=ServeConfig(model="m"), models=(model,), admission=AdmissionSettings(), has_gateway=False)
+    submit_application(_make_model_deployment(Broken, model).bind(), plan.config)
     with pytest.raises(ServingError, match=r"^m: the engine did not start: no luck$"):
-        run_application(_make_model_deployment(Broken, model).bind(), plan, f"http://127.0.0.1:{port}")
+        wait_for_application(plan, f"http://127.0.0.1:{port}")
     assert started.read_text() == "x"

@@ -8,16 +8,25 @@ from typing import Any
 import httpx
 import pytest
 
-from raylm.config.serving import ServeArgs, ServeConfig, load_serve_config
+from raylm.cli import main
+from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig, load_serve_config
 from raylm.data.sources.records import read_lines
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
 from raylm.serving.application import _make_model_deployment, build_application
-from raylm.serving.deploy import _replace_application, deploy_app, describe_deployment, plan_deployment, roll_back
+from raylm.serving.deploy import (
+    _replace_application,
+    delete_deployment,
+    deploy_app,
+    list_deployments,
+    plan_deployment,
+    roll_back,
+)
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options
-from raylm.serving.status import APP_NAME, find_application
+from raylm.serving.server import _is_replaced, plan_endpoint
+from raylm.serving.status import find_application
 from tests.ports import free_port
 from tests.waiting import wait_until
 
@@ -36,7 +45,7 @@ def url(serve_url: str) -> Iterator[str]:
     yield serve_url
     for name in serve.status().applications:
         serve.delete(name)
-    revisions.write([])
+        revisions.write(name, [])
 
 
 @pytest.fixture
@@ -45,7 +54,7 @@ def key_file(tmp_path: Path) -> str:
     return str(tmp_path / "key")
 
 
-def start(app: Any, status: str, name: str = APP_NAME) -> None:
+def start(app: Any, status: str, name: str = DEFAULT_APP_NAME, route_prefix: str = "/") -> None:
     """Starts an application without `raylm deploy`, and waits until it has deployments and this status."""
     from ray import serve
 
@@ -53,7 +62,7 @@ def start(app: Any, status: str, name: str = APP_NAME) -> None:
         application = serve.status().applications.get(name)
         return bool(application and application.deployments and application.status == status)
 
-    serve.run_many([serve.RunTarget(app, name=name, route_prefix="/")], wait_for_applications_running=False)
+    serve.run_many([serve.RunTarget(app, name=name, route_prefix=route_prefix)], wait_for_applications_running=False)
     wait_until(has_status, f"the application is {status}", interval_s=0.2)
 
 
@@ -62,7 +71,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     model = str(served_model_dir)
     for _ in range(2):
         revisions.append(plan_server(ServeConfig(model=model, name="m", api_key_file="none")))
-    stored = revisions.read()
+    stored = revisions.read(DEFAULT_APP_NAME)
     models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
     start(
         build_app(
@@ -76,8 +85,8 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
     with pytest.raises(ServingError, match="its API keys"):
         roll_back()
-    assert revisions.read() == stored
-    assert describe_deployment().models == [["m"], ["other"]]
+    assert revisions.read(DEFAULT_APP_NAME) == stored
+    assert list_deployments()[0].models == [["m"], ["other"]]
     plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
 
@@ -119,16 +128,51 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
     wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
 
 
-@pytest.mark.parametrize(
-    ("name", "message"), [(APP_NAME, "cannot find out what"), ("default", "application 'default'")]
-)
-def test_an_unknown_application_is_not_replaced(url: str, served_model_dir: Path, name: str, message: str) -> None:
+def test_an_application_of_another_program_is_never_changed(url: str, served_model_dir: Path) -> None:
+    """It has the default name, and its deployment has the name of raylm's."""
     from ray import serve
 
     waiting = serve.deployment(name="engine", ray_actor_options={"num_cpus": 99}, graceful_shutdown_timeout_s=0)
-    start(waiting(lambda: None).bind(), "DEPLOYING", name)
-    with pytest.raises(ServingError, match=message):
-        deploy_app(ServeConfig(model=str(served_model_dir), start_timeout_s=1))
+    start(waiting(lambda: None).bind(), "DEPLOYING", route_prefix="/a/health")
+    config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)
+    for command in (lambda: deploy_app(config), roll_back, delete_deployment):
+        with pytest.raises(ServingError, match="application 'raylm' that raylm has not made"):
+            command()
+    for prefix, problem in (("/a/health", "is in use by"), ("/a", "would lose requests to")):
+        with pytest.raises(ServingError, match=rf"{problem} the application 'raylm' at /a/health \(not made by"):
+            deploy_app(config.model_copy(update={"app_name": "mine", "route_prefix": prefix}))
+    plan_deployment(config.model_copy(update={"app_name": "mine"}))
+
+
+def test_a_command_names_the_application_of_another_team_and_leaves_it(
+    url: str, served_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Serve has decided its name and its prefix, as for a YAML file. Its engine waits for CPUs."""
+    model = str(served_model_dir)
+    theirs = {"model": model, "name": "lisa", "record": str(tmp_path / "a"), "graceful_shutdown_timeout_s": 0}
+    start(build_app(ServeArgs.model_validate({**theirs, "num_cpus": 99})), "DEPLOYING", "support", "/a")
+    named = r"application 'support' at /a \(serves lisa\)"
+    for plan, words, message in (
+        (plan_endpoint, "app_name=support route_prefix=/b", f"already runs an {named}"),
+        (plan_endpoint, "route_prefix=/a", f"is in use by the {named}"),
+        (plan_deployment, "route_prefix=/a/metrics", f"would take requests from the {named}"),
+        (plan_deployment, f"route_prefix=/b record={tmp_path}/a", f"has the records of the {named}"),
+        (plan_deployment, "app_name=support", f"would move the {named}"),
+        (plan_deployment, "app_name=support route_prefix=/a name=tools", "the model name lisa"),
+    ):
+        with pytest.raises(ServingError, match=message) as refusal:
+            plan(load_serve_config(model, words.split()))
+        assert "delete" not in str(refusal.value).lower()
+    plan_endpoint(load_serve_config(model, ["route_prefix=/a/b", f"record={tmp_path}/b"]))
+    upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a"]))
+    for command in (roll_back, delete_deployment):
+        with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
+            command()
+    revisions.append(upgrade)
+    assert _is_replaced(upgrade)  # so a `raylm serve` with this plan would leave the application
+    assert main(["deploy", "--status", "--json"]) == 0
+    [listed] = json.loads(capsys.readouterr().out)["applications"]
+    assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])
 
 
 @pytest.mark.slow
@@ -145,7 +189,12 @@ def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, t
     settings |= {"record": str(traffic), "record_filter": f"{tmp_path}/privacy.py:clean"}
     config = load_serve_config(settings)
     start(build_app(ServeArgs.model_validate(settings)), "DEPLOYING")
-    wait_until(lambda: find_application().status == "RUNNING", "the engine answers", timeout_s=300, interval_s=0.5)
+    wait_until(
+        lambda: find_application(DEFAULT_APP_NAME).status == "RUNNING",
+        "the engine answers",
+        timeout_s=300,
+        interval_s=0.5,
+    )
     rules.write_text("WORD = 'Bob'\n")
     assert deploy_app(config).before == [1]
     for name in ("Ann", "Bob"):

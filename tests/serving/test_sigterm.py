@@ -34,7 +34,7 @@ class Idle:
 config = load_config(ServeConfig, {"model": "m", "port": int(sys.argv[1]), "proxy": "haproxy"})
 with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=2), run_proxy(config) as proxy:
     children.temporary_folder = proxy.private_folder
-    with _delete_at_exit(children):
+    with _delete_at_exit("raylm", children, lambda: False):
         serve.run(Idle.bind(), name="raylm")
         endpoint = Endpoint(proxy.url, "m", proxy.kind)
         while not is_ready(endpoint.url):

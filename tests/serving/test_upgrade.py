@@ -60,8 +60,10 @@ def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
     [
         ("a api_key_file=key", "b name=a", "its API keys", "api_key_file=none"),
         ("a api_key_file=key", "b name=a api_key_file=null", "its API keys", "api_key_file=none"),
-        ("a", "b", "the model name a", "name=b"),
-        ("a aliases=[c]", "b name=a", "aliases", "'aliases=[]'"),
+        ("a", "b", "the model name a", """'drop_names=["a"]'"""),
+        ("a", "b name=tools", "the model name a", """'drop_names=["a"]'"""),
+        ("a aliases=[c,d]", "a aliases=[d]", "the aliases c", """'drop_names=["c"]'"""),
+        ("a aliases=[c]", "b drop_names=c", "the model name a", """'drop_names=["c", "a"]'"""),
         ("a record=traffic", "a", "the recording", "record=none"),
         (f"a {FILTER}", "a record=elsewhere", "the filter", "record_filter=none"),
         ("a adapters=root", "a adapter=root/polite", "its adapters", "adapters=none"),
@@ -88,7 +90,7 @@ def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
     command = f"b {str(refusal.value).rpartition('add: ')[2]}"
     upgrade(running, command)
     assert plan_of(command) == running  # both runs have the same export
-    upgrade(running, "b name=b aliases=[] api_key_file=none record=none adapters=none limits=none")
+    upgrade(running, "b drop_names=[a,c] api_key_file=none record=none adapters=none limits=none")
 
 
 def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
 from raylm.utils.cluster import _make_connection_error, check_address, connect_to_ray
+from tests.ray_start import head_node
 
 PROGRAM = """
 import os
@@ -57,10 +58,13 @@ def not_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     ("address", "problem"),
     [
         ("ray://10.0.0.1:10001", "raylm does not support Ray Client. Submit the command as a job"),
-        ("http://10.0.0.1:8265", "is the address of Ray's dashboard, which only accepts jobs. Submit the command as"),
+        ("http://10.0.0.1:8265", "this machine is not a node of its cluster. Submit the command as a job"),
     ],
 )
-def test_addresses_that_only_other_programs_can_use(address: str, problem: str) -> None:
+def test_addresses_that_only_other_programs_can_use(
+    address: str, problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.utils.cluster.list_local_clusters", dict)  # other tests may run a node
     with pytest.raises(ClusterError, match=re.escape(problem)):
         check_address(address)
 
@@ -69,6 +73,19 @@ def test_addresses_that_only_other_programs_can_use(address: str, problem: str) 
 def test_a_cluster_that_does_not_respond() -> None:
     with pytest.raises(ClusterError, match=r"does not respond: .*refused.* Start it, or unset RAY_ADDRESS"):
         check_address("127.0.0.1:9")
+
+
+@pytest.mark.slow
+def test_the_url_of_a_dashboard_leads_to_its_cluster() -> None:
+    with head_node(num_cpus=1) as head:
+
+        def run_status(**variables: str) -> str:
+            environment = {**head.environment, "RAY_ADDRESS": head.dashboard_url, **variables}
+            command = [sys.executable, "-m", "raylm.cli", "deploy", "--status"]
+            return subprocess.run(command, capture_output=True, text=True, env=environment).stderr
+
+        assert "has nothing deployed" in run_status()
+        assert "asks for a token" in run_status(RAY_AUTH_TOKEN="an0ther")
 
 
 def test_a_cluster_with_another_version_of_ray_is_described() -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle
 
 _ASGI_KEYS = ("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server")
-_FORWARDED_KEYS = (*_ASGI_KEYS, CONSENT, KEY_NAME)
+_FORWARDED_KEYS = (*_ASGI_KEYS, "root_path", CONSENT, KEY_NAME)
 
 
 class ForwardedRequest(TypedDict):

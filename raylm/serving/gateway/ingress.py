@@ -197,9 +197,8 @@ class GatewayApp:
 
     async def _list_models(self, request: Request) -> Response:
         """Lists the models of all engines."""
-        scope = {**request.scope, "path": "/v1/models", "raw_path": b"/v1/models"}
         cards_by_engine = await asyncio.gather(
-            *(_fetch_model_cards(engine, make_forwarded_request(scope, b"")) for engine in self._engines)
+            *(_fetch_model_cards(engine, make_forwarded_request(request.scope, b"")) for engine in self._engines)
         )
         return JSONResponse({"object": "list", "data": [card for cards in cards_by_engine for card in cards]})
 
@@ -224,8 +223,7 @@ async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) 
     from ray.serve.exceptions import RayServeException
 
     route, handle = engine
-    path = get_route(scope)
-    request = make_forwarded_request({**scope, "path": path, "raw_path": path.encode()}, body)
+    request = make_forwarded_request(scope, body)  # with the prefix, which redirects and OpenAPI's URLs need
     has_begun = False
 
     async def send_message(message: Message) -> None:

@@ -152,6 +152,10 @@ class AdmissionMiddleware:
         if context.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
             await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
             return
+        if context.log["path"] == "" and scope["method"] == "GET":  # the page's relative URLs need the final slash
+            location = f"./{scope['path'].rpartition('/')[2]}/"
+            await send_body(send, 307, b"text/plain", b"", [(b"location", location.encode())])
+            return
         if not self._authenticate(context):
             body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)
             await send_json(send, 401, body, [(b"www-authenticate", b"Bearer")])

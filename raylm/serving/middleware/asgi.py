@@ -50,5 +50,10 @@ def is_preflight(scope: Scope) -> bool:
 
 
 def get_route(scope: Scope) -> str:
-    """Returns the path without the prefix of the application."""
-    return str(scope["path"]).removeprefix(scope.get("root_path", ""))
+    """Returns the path without the prefix of the application. It is empty for the prefix itself.
+
+    Only complete parts of the path are removed, as in Starlette. So the key check and the router see the same route.
+    """
+    path = str(scope["path"])
+    route = path.removeprefix(scope.get("root_path", ""))
+    return route if route[:1] in ("", "/") else path

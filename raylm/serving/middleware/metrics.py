@@ -10,7 +10,7 @@ from typing import Any
 
 def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
     """Returns a function that counts one request, finished or refused, from its fields in the access log."""
-    from ray.util.metrics import Counter
+    from ray.serve.metrics import Counter  # adds the labels application, deployment and replica
 
     requests = Counter("raylm_requests", "Requests by status, including refused ones.", ("status", "key"))
     tokens = Counter("raylm_tokens", "Prompt tokens and generated tokens.", ("kind", "key", "model"))

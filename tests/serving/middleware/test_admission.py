@@ -40,6 +40,18 @@ def test_health_is_open_also_below_a_route_prefix() -> None:
         assert run_in_virtual_time(ask(app, path, method="GET", root_path=root)).status == 200
 
 
+@pytest.mark.parametrize("path", ["/llm/llm/health", "/llmhealth", "/llm//", "/llm/llm", "/llm/v1/models"])
+def test_a_route_prefix_opens_no_other_path(path: str) -> None:
+    assert run_in_virtual_time(ask(behind(echo, keys=KEYS), path, method="GET", root_path="/llm")).status == 401
+
+
+def test_the_prefix_itself_leads_to_the_chat_page() -> None:
+    app = behind(echo, keys=KEYS)
+    response = run_in_virtual_time(ask(app, "/a/llm", method="GET", root_path="/a/llm"))
+    assert (response.status, response.headers["location"]) == (307, "./llm/")
+    assert run_in_virtual_time(ask(app, "/a/llm", method="POST", root_path="/a/llm")).status == 401
+
+
 def test_the_chat_page_is_open_and_asks_for_the_key() -> None:
     app = behind(echo, keys=KEYS)
     for path, root in (("/", ""), ("/llm/", "/llm")):

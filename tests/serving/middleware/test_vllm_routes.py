@@ -15,6 +15,7 @@ from raylm.config.limits import LimitsConfig
 from raylm.config.serving import ServeArgs
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
+from raylm.serving.sharing import SERVER_ROUTES
 
 KEYS = (ApiKey("main", hash_key("s3cret")),)
 MESSAGES = [{"role": "user", "content": "hello"}]
@@ -60,6 +61,7 @@ def test_no_client_changes_the_engines_processes(served_model_dir: Path) -> None
     before = {route.path for route in app.routes}
     remove_elastic_scaling_routes(app)
     assert before - {route.path for route in app.routes} == {"/scale_elastic_ep", "/is_scaling_elastic_ep"}
+    assert {route.path.split("/")[1] for route in app.routes} - SERVER_ROUTES == set()  # no application may hide one
 
 
 def test_every_route_of_vllm_but_health_needs_a_key(served_model_dir: Path) -> None:

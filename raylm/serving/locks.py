@@ -1,0 +1,50 @@
+"""Locks for the programs that share the Serve of one cluster.
+
+Each application has its own lock, because a deployment takes minutes and must not delay another team. The lock of Serve
+is held for seconds, so that no program shuts Serve down while another one adds the first application.
+"""
+
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from raylm.errors import ServingError
+
+_NAMESPACE = "raylm-deploy"
+_POLL_S = 0.1
+_APPLICATION_TIMEOUT_S = 3.0
+_SERVE_TIMEOUT_S = 180.0
+
+
+def hold_application_lock(app_name: str) -> AbstractContextManager[None]:
+    """Holds the right to change an application. Raises ServingError if another process has it."""
+    problem = f"another raylm command is changing the application {app_name!r}."
+    return _hold_lock(f"application/{app_name}", _APPLICATION_TIMEOUT_S, problem)
+
+
+def hold_serve_lock() -> AbstractContextManager[None]:
+    """Holds the right to start Serve or to shut it down. Waits for other processes, then raises ServingError."""
+    return _hold_lock("serve", _SERVE_TIMEOUT_S, "another raylm command is starting or stopping Ray Serve.")
+
+
+class _LockActor:
+    """An actor that serves as a lock: only one process can create it by its name. It ends with that process."""
+
+
+@contextmanager
+def _hold_lock(name: str, timeout_s: float, problem: str) -> Iterator[None]:
+    import ray
+
+    lock = None
+    deadline = time.monotonic() + timeout_s
+    while lock is None:
+        try:
+            lock = ray.remote(num_cpus=0)(_LockActor).options(name=name, namespace=_NAMESPACE).remote()
+        except ValueError:  # the name is in use, and stays so for a moment after its process has ended
+            if time.monotonic() > deadline:
+                raise ServingError("cluster", problem, "Wait until it has finished.") from None
+            time.sleep(_POLL_S)
+    try:
+        yield
+    finally:
+        ray.kill(lock)

@@ -1,0 +1,100 @@
+"""Checks that an application fits next to the others on the same Serve.
+
+Each application has its own name, route prefix and folders of records. Serve sends a request to the application with
+the longest matching prefix. Host, port and proxy exist once, and belong to the program that has started Serve.
+"""
+
+import logging
+import os
+from collections.abc import Collection, Mapping
+
+from raylm.errors import ServingError
+from raylm.serving.plan import ServePlan, warn_if_open
+from raylm.serving.proxy import find_proxy
+from raylm.serving.running_plan import find_target_plan, is_raylm_application, list_raylm_applications
+from raylm.serving.status import OWN_APPLICATION_REMEDY
+from raylm.utils.ray_internals import list_route_prefixes
+
+logger = logging.getLogger(__name__)
+
+SERVER_ROUTES = frozenset(
+    {
+        *("v1", "v2", "health", "ping", "load", "version", "metrics", "docs", "redoc", "openapi.json"),
+        *("tokenize", "detokenize", "tokenizer_info", "invocations", "inference", "generative_scoring", "cohere"),
+        *("pooling", "classify", "score", "rerank"),
+    }
+)
+"""First parts of the paths that a server responds to."""
+
+
+def describe_application(app_name: str) -> str:
+    """Returns the name, the route prefix and the model names of a running application, for a message."""
+    description = f"application {app_name!r}"
+    if route_prefix := list_route_prefixes().get(app_name):
+        description += f" at {route_prefix}"
+    if plan := find_target_plan(app_name):
+        return f"{description} (serves {', '.join(plan.names)})"
+    if is_raylm_application(app_name):
+        return description
+    return f"{description} (not made by raylm)"
+
+
+def check_other_applications(plan: ServePlan) -> None:
+    """Raises ServingError if the plan would take requests from another application, lose requests to one, or record
+    into its folder. Warns if Serve runs at another address than the plan's."""
+    config = plan.config
+    route_prefixes = list_route_prefixes()
+    raylm_names = [name for name in list_raylm_applications() if name != config.app_name]
+    if config.app_name not in route_prefixes:  # an upgrade keeps its prefix, whatever has been deployed since
+        _check_route_prefix(config.route_prefix, route_prefixes, raylm_names)
+    _check_record_folders(plan, raylm_names)
+    proxy = find_proxy()
+    if proxy is None:
+        return
+    for key, value in (("host", proxy.host), ("port", proxy.port)):
+        if key in config.model_fields_set and getattr(config, key) != value:
+            logger.warning("%s is not used: Serve already runs with %s=%s for all applications", key, key, value)
+    if proxy.host != config.host:
+        warn_if_open(plan.admission, proxy.host)
+
+
+def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
+    """Returns whether an application at `inner_prefix` would get requests of a raylm server at `server_prefix`."""
+    parent = server_prefix.removesuffix("/") + "/"
+    return inner_prefix.startswith(parent) and inner_prefix.removeprefix(parent).partition("/")[0] in SERVER_ROUTES
+
+
+def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
+    """route_prefixes: those of the other applications, by name. An application may have none."""
+    for name, other_prefix in route_prefixes.items():
+        if other_prefix is None:
+            continue
+        if prefix == other_prefix:
+            problem = "is in use by"
+        elif name in raylm_names and hides_routes(prefix, other_prefix):
+            problem = "would take requests from"
+        elif hides_routes(other_prefix, prefix):
+            problem = "would lose requests to"
+        else:
+            continue
+        remedy = "Set another route_prefix, such as /NAME."
+        if name in raylm_names and prefix == other_prefix:
+            remedy = f"{OWN_APPLICATION_REMEDY} If it is yours, raylm deploy upgrades it with app_name={name}."
+        raise ServingError(f"route_prefix {prefix}", f"{problem} the {describe_application(name)}.", remedy)
+
+
+def _check_record_folders(plan: ServePlan, raylm_names: Collection[str]) -> None:
+    """Records name an API key only by its name, and ids are signed with the secret of the folder. So applications with
+    one folder could not keep the chats and the feedback of their clients apart."""
+    folders = _list_record_folders(plan)
+    if not folders:
+        return
+    for name in raylm_names:
+        other = find_target_plan(name)
+        if other and (shared := folders & _list_record_folders(other)):
+            problem = f"has the records of the {describe_application(name)}."
+            raise ServingError(f"record {min(shared)}", problem, "Use a separate folder for each application.")
+
+
+def _list_record_folders(plan: ServePlan) -> set[str]:
+    return {os.path.realpath(model.args.record) for model in plan.models if model.args.record}
