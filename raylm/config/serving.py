@@ -171,7 +171,11 @@ class ServeArgs(ModelArgs):
 
 
 class ServeConfig(ServeArgs):
-    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster."""
+    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
+
+    Example:
+        config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
+    """
 
     app_name: str = DEFAULT_APP_NAME
     """Name of the Serve application. Applications with different names and route prefixes run side by side on a

@@ -39,6 +39,7 @@ from raylm.serving.status import (
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 from raylm.utils.ray_internals import list_route_prefixes, read_started_cluster_address
 
@@ -46,8 +47,12 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
-    """A deployed application."""
+class Deployment(ReadableResult):
+    """A deployed application.
+
+    Example:
+        print(raylm.deploy("/shared/runs/mine").revision)
+    """
 
     app_name: str
     """Name of the Serve application."""

@@ -30,6 +30,7 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.utils.cluster import connect_to_ray, is_local
+from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -38,8 +39,14 @@ _POLL_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
-    """A running server."""
+class Endpoint(ReadableResult):
+    """A running server.
+
+    Example:
+        with raylm.serve("runs/mine") as endpoint:
+            print(endpoint.example)
+            endpoint.wait()
+    """
 
     url: str
     """`http://HOST:PORT`, or https with TLS, followed by the route prefix if it is not /. OpenAI clients use

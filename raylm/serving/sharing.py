@@ -21,7 +21,7 @@ SERVER_ROUTES = frozenset(
     {
         *("v1", "v2", "health", "ping", "load", "version", "metrics", "docs", "redoc", "openapi.json"),
         *("tokenize", "detokenize", "tokenizer_info", "invocations", "inference", "generative_scoring", "cohere"),
-        *("pooling", "classify", "score", "rerank"),
+        *("pooling", "classify", "score", "rerank", "kv_event_sources", "fault_tolerance", "static"),
     }
 )
 """First parts of the paths that a server responds to."""

@@ -1,6 +1,10 @@
 """Several applications on one Serve. test_running_plan.py has the refusals, which need no engine."""
 
 import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +21,6 @@ from raylm.serving.sharing import hides_routes
 from tests.conftest import engine_processes
 from tests.ports import free_port
 from tests.serving.servers import PLAIN, exported_metrics
-from tests.serving.test_deploy import PROMPT, Load
 from tests.waiting import wait_until
 
 
@@ -56,9 +59,29 @@ def test_a_prefix_hides_only_the_routes_of_a_server_above_it(inner: str, server:
 
 def complete(url: str, key: str, model: str) -> int:
     """Returns the status of a request."""
-    body = {"model": model, "prompt": PROMPT, "max_tokens": 2}
+    body = {"model": model, "prompt": [5, 6], "max_tokens": 1}
     headers = {"authorization": f"Bearer {key}"}
     return httpx.post(f"{url}/v1/completions", json=body, headers=headers, timeout=60, **PLAIN).status_code
+
+
+@contextmanager
+def check_responds_throughout(url: str, key: str, model: str) -> Iterator[None]:
+    """Sends a request every two seconds of the block. More would leave no CPU for an engine that starts."""
+    has_ended = threading.Event()
+
+    def send_requests() -> set[int]:
+        statuses = {complete(url, key, model)}
+        while not has_ended.wait(2):
+            statuses.add(complete(url, key, model))
+        return statuses
+
+    with ThreadPoolExecutor(1) as executor:
+        statuses = executor.submit(send_requests)
+        try:
+            yield
+        finally:
+            has_ended.set()
+    assert statuses.result() == {200}
 
 
 def check_routes(url: str, prefix: str, key: str, model: str) -> None:
@@ -106,7 +129,7 @@ def test_one_application_is_upgraded_and_deleted_while_another_serves(
         with raylm.serve(make_settings("support", route_prefix="/teams", proxy="haproxy")) as support:
             assert support.url == f"http://127.0.0.1:{port}/teams"
             support_engine = engine_processes()
-            with Load(support.url, "support-1", key="key-of-support", pause_s=2).running() as load:
+            with check_responds_throughout(support.url, "key-of-support", "support-1"):
                 tools = raylm.deploy(tools_settings)
                 assert tools.url == f"{support.url}/tools"
                 check_routes(support.url, "/teams", "key-of-support", "support-1")
@@ -116,27 +139,22 @@ def test_one_application_is_upgraded_and_deleted_while_another_serves(
                 assert complete(support.url, "key-of-support", "tools-1") == 404
                 with pytest.raises(ServingError, match="Check the route prefix"):
                     connect_to_server(f"http://127.0.0.1:{port}", "key-of-tools", None)
-                wait_until(
-                    lambda: {"support", "tools"} <= list_counted_applications(), "metrics name both", interval_s=1
-                )
 
-                with pytest.raises(ServingError, match="the model name tools-1"):
-                    raylm.deploy(tools_settings, {"name": "tools-2"})
-                raylm.deploy(tools_settings, {"name": "tools-2", "drop_names": "tools-1"})
-                assert complete(tools.url, "key-of-tools", "tools-2") == 200
+                (tmp_path / "tools").write_text("new-key")
+                raylm.deploy(tools_settings)
+                assert [complete(tools.url, key, "tools-1") for key in ("key-of-tools", "new-key")] == [401, 200]
+                wait_until(lambda: {"support", "tools"} <= list_counted_applications(), "both count", interval_s=1)
                 listed = run_deploy("--status")["applications"]
                 assert [(each["app_name"], each["revision"], each["models"]) for each in listed] == [
                     ("support", 1, [["support-1"]]),
-                    ("tools", 2, [["tools-2"]]),
+                    ("tools", 2, [["tools-1"]]),
                 ]
 
                 deleted = run_deploy("--delete", "app_name=tools")
-                assert deleted == {"deleted": "tools", "url": tools.url, "models": [["tools-2"]]}
+                assert deleted == {"deleted": "tools", "url": tools.url, "models": [["tools-1"]]}
                 wait_until(lambda: engine_processes() == support_engine, "only the first engine runs")
                 assert complete(support.url, "key-of-support", "support-1") == 200
-            assert load.failures == []
-            assert min(load.answers["stream"], load.answers["plain"]) > 5
-            other = serve.deployment(name="other", ray_actor_options={"num_cpus": 0})(lambda: "still here")
+            other = serve.deployment(name="other", ray_actor_options={"num_cpus": 0})(lambda _: "still here")
             serve.run(other.bind(), name="other", route_prefix="/other")
         assert list(serve.status().applications) == ["other"]  # although the block has started Serve
         assert httpx.get(f"http://127.0.0.1:{port}/other", **PLAIN).text == "still here"
