@@ -26,6 +26,7 @@ spec:
               image: raylm:0.2.0 # built with cluster/image/Dockerfile; add the address of your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
+                - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time for a checkpoint after `ray job stop`
               volumeMounts: &mounts
                 - {name: shared, mountPath: /shared}
               resources:

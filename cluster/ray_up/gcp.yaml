@@ -16,7 +16,11 @@ initialization_commands: # mounts a file system of Filestore
 docker:
   image: raylm:0.2.0 # built with cluster/image/Dockerfile and DEVICE=gpu; add the address of your registry
   container_name: raylm
-  run_options: [--env=RAY_AUTH_MODE=token, --env=HF_HOME=/shared/huggingface, --volume=/shared:/shared]
+  run_options:
+    - --env=RAY_AUTH_MODE=token
+    - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time for a checkpoint after `ray job stop`; Ray's default is 3
+    - --env=HF_HOME=/shared/huggingface
+    - --volume=/shared:/shared
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
 setup_commands: [] # the image contains everything but Google's client, which starts the nodes
 head_setup_commands: [pip install google-api-python-client]

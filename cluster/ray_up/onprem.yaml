@@ -9,5 +9,9 @@ auth: {ssh_user: ubuntu, ssh_private_key: ~/.ssh/id_ed25519}
 docker:
   image: raylm:0.2.0 # built with cluster/image/Dockerfile; add the address of your registry
   container_name: raylm
-  run_options: [--env=RAY_AUTH_MODE=token, --env=HF_HOME=/shared/huggingface, --volume=/shared:/shared]
+  run_options:
+    - --env=RAY_AUTH_MODE=token
+    - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time for a checkpoint after `ray job stop`; Ray's default is 3
+    - --env=HF_HOME=/shared/huggingface
+    - --volume=/shared:/shared
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}

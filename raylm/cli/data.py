@@ -13,6 +13,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_count, join_names
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
@@ -113,6 +114,7 @@ def _convert(options: Namespace) -> None:
     from raylm.config.load import load_config
     from raylm.data.convert import convert_dataset
 
+    check_outlasts_job(options.target, "target")
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)
     if len(columns) != len(options.columns):
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")

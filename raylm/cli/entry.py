@@ -39,7 +39,9 @@ _COMMANDS = (
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     options = parse(arguments)
-    logging.basicConfig(format="%(message)s", stream=sys.stderr)  # of other libraries, only warnings
+    line_format = "%(message)s" if sys.stderr.isatty() else "%(asctime)s %(levelname)s %(message)s"
+    # Of other libraries, only warnings.
+    logging.basicConfig(format=line_format, datefmt="%Y-%m-%d %H:%M:%S", stream=sys.stderr)
     logging.getLogger("raylm").setLevel(logging.INFO)
     try:
         code: int = options.run(options) or 0

@@ -24,6 +24,7 @@ from raylm.config.migration import (
     refuse_other_tool,
 )
 from raylm.errors import ConfigError
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
@@ -77,8 +78,8 @@ def has_former_settings(tree: Mapping[str, Any]) -> bool:
 
 def dump_yaml(config: BaseConfig) -> str:
     """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in URLs are
-    hidden."""
-    return to_yaml(hide_secrets(config.model_dump(mode="json")))
+    hidden, and paths in the temporary folder of a Ray job are relative."""
+    return to_yaml(make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))))
 
 
 def to_yaml(tree: Mapping[str, Any]) -> str:

@@ -310,7 +310,8 @@ class CheckpointConfig(BaseConfig):
     """Checkpoints for resuming a run."""
 
     interval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Steps between checkpoints; a run also ends with one. Default: 500."""
+    """Steps between checkpoints; a run also ends with one. Without any of the three intervals: every 500 steps, and at
+    least every 30 minutes."""
     saves_per_epoch: Annotated[int, Field(ge=1)] | None = None
     """Checkpoints per epoch, in place of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None
@@ -334,6 +335,11 @@ class CheckpointConfig(BaseConfig):
     def check_intervals(self) -> Self:
         _check_one_interval(self, "interval_steps", "saves_per_epoch", "interval_minutes")
         return self
+
+    @property
+    def has_interval(self) -> bool:
+        """Whether one of the three intervals is set."""
+        return bool(self.interval_steps or self.saves_per_epoch or self.interval_minutes)
 
     def compute_score(self, metrics: Mapping[str, float]) -> float | None:
         """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""

@@ -69,6 +69,7 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
+from raylm.utils.ray_jobs import check_outlasts_job
 
 logger = logging.getLogger(__name__)
 
@@ -132,6 +133,7 @@ class _PendingJob:
 
 def check_evaluation(config: EvaluateConfig) -> None:
     """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
+    check_outlasts_job(config.output, "output")
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
         list_files([source], "the setting data")
@@ -143,6 +145,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
+    check_outlasts_job(config.output, "output")
     config = _add_default_data(config)
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])

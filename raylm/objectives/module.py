@@ -151,7 +151,7 @@ class LossModule(nn.Module):
 
     def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
         """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
-        can_share = self.shares_prompts and _get_attention(model) in WITH_PREFIXES  # checks change the implementation
+        can_share = self.shares_prompts and get_attention(model) in WITH_PREFIXES  # checks change the implementation
         if not (can_share and batch.group_sizes and not batch.images):
             return self._run_decoder(model, batch)
         shared = share_prompts(batch)
@@ -166,7 +166,7 @@ class LossModule(nn.Module):
         if self._expert_choices:
             self._expert_choices.set_tokens(ids, batch.position_ids)
         arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
-        arguments |= build_packed_arguments(lengths, _get_attention(model), ids.device, continues, batch.group)
+        arguments |= build_packed_arguments(lengths, get_attention(model), ids.device, continues, batch.group)
         output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
         scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
@@ -177,7 +177,7 @@ class LossModule(nn.Module):
         return states
 
 
-def _get_attention(model: "PreTrainedModel") -> str:
+def get_attention(model: "PreTrainedModel") -> str:
     """Returns the attention implementation of the text decoder. A vision tower has its own."""
     return model.config.get_text_config()._attn_implementation
 
@@ -194,7 +194,7 @@ def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
     model = unwrap_model(module.model)
     device = next(module.parameters()).device
     module.shares_prompts = False
-    if _get_attention(model) not in WITH_PREFIXES or find_mixers(model.get_decoder()):
+    if get_attention(model) not in WITH_PREFIXES or find_mixers(model.get_decoder()):
         return
     ids = np.random.default_rng(0).integers(0, model.config.get_text_config().vocab_size, 60).astype(np.int32)
     sequences = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
@@ -239,7 +239,7 @@ def verify_model_outputs(
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
     text_config = model.config.get_text_config()
-    attention = _get_attention(model)
+    attention = get_attention(model)
     sequences = [rng.integers(0, text_config.vocab_size, length).astype(np.int32) for length in PROBE_LENGTHS]
     batches = [sequences] if packing else [[ids] for ids in sequences]
     was_training = module.training

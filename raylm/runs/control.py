@@ -13,6 +13,7 @@ from pathlib import Path
 from types import FrameType
 
 from raylm.utils.files import write_atomically
+from raylm.utils.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE, read_stop_wait_s
 
 logger = logging.getLogger(__name__)
 
@@ -34,10 +35,16 @@ def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
 
 def is_paused(run_dir: Path, step: int) -> bool:
     """Returns whether a run is paused after `step` steps. A run that was asked to stop does not pause."""
+    pause_step = read_pause_step(run_dir)
+    return pause_step is not None and step >= pause_step and not (run_dir / STOP_FILE).exists()
+
+
+def read_pause_step(run_dir: Path) -> int | None:
+    """Returns the step after which a run pauses, or None."""
     try:
-        return step >= int((run_dir / PAUSE_FILE).read_text()) and not (run_dir / STOP_FILE).exists()
+        return int((run_dir / PAUSE_FILE).read_text())
     except FileNotFoundError:
-        return False
+        return None
 
 
 def pause_at_step(run_dir: Path, step: int | None) -> None:
@@ -80,7 +87,31 @@ def stop_on_signals(run_dir: Path) -> Iterator[None]:
 
     def stop() -> None:
         (run_dir / STOP_FILE).touch()
-        logger.info("stopping after the current step, with a checkpoint; a second signal ends the run immediately")
+        logger.info("stopping after the current step. %s", describe_stop_limit())
 
+    warn_if_stop_is_short()
     with on_first_signal(stop):
         yield
+
+
+def describe_stop_limit() -> str:
+    """Returns under which condition a training that was asked to stop writes a checkpoint."""
+    wait_s = read_stop_wait_s()
+    if wait_s is None:
+        return "A checkpoint follows, unless a second signal ends the process first"
+    return (
+        f"`ray job stop` kills the job after {wait_s} s ({STOP_WAIT_VARIABLE}): if the step and its checkpoint take "
+        "longer, the steps since the last checkpoint are lost"
+    )
+
+
+def warn_if_stop_is_short() -> None:
+    """Warns in a Ray job that `ray job stop` would kill before a training can write a checkpoint."""
+    wait_s = read_stop_wait_s()
+    if wait_s is not None and wait_s <= DEFAULT_STOP_WAIT_S:
+        logger.warning(
+            "`ray job stop` would kill this job after %d s, usually before it has written a checkpoint. Set %s=600 on "
+            "the cluster, or in env_vars of the job's runtime environment (docs/cluster.md).",
+            wait_s,
+            STOP_WAIT_VARIABLE,
+        )

@@ -131,7 +131,10 @@ class _RunProgress:
         if self._reward is not None:  # the loss of a policy gradient does not show progress
             values = {"reward": self._reward}
         total = f"/{self._num_steps}" if has_end else ""
-        parts = [f"step {step}{total}", *_format_values(values), elapsed]
+        parts = [f"step {step}{total}", *_format_values(values)]
+        if speed := self._newest.get("train/tokens_per_second"):
+            parts.append(f"{speed:,.0f} tokens/s")
+        parts.append(elapsed)
         if not self._takes_steps:
             parts.insert(0, self._phase)  # first, because a narrow terminal hides the end of the line
             if self._model:

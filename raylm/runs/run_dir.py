@@ -30,10 +30,10 @@ from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.utils.cluster import is_ray_job
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.utils.locks import lock_file
+from raylm.utils.ray_jobs import check_outlasts_job, make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
@@ -215,12 +215,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    if is_ray_job():
-        raise RunDirError(
-            "run.dir",
-            f"{config.run.dir} is a relative path, but a Ray job runs in a temporary folder.",
-            "Use an absolute path, or set run.storage_path.",
-        )
+    check_outlasts_job(config.run.dir, "run.dir", "Use an absolute path, or set run.storage_path.")
     return Path.cwd() / path
 
 
@@ -376,9 +371,9 @@ def _delete_unread_copies(config: TrainConfig, run: RunDir) -> None:
 
 
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
-    """Returns the settings that a run stores: without secrets, and without the switches of a single command. With
-    these, training with the run's config.yaml would replace its results."""
-    settings: dict[str, Any] = hide_secrets(config.model_dump(mode="json"))
+    """Returns the settings that a run stores: without secrets, the temporary folder of a job, and the switches of a
+    single command. With these switches, training with the run's config.yaml would replace its results."""
+    settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raylm.runs.metrics import EventsWriter
+from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
 
 def log_actor_to_events(run_dir: Path, actor: str) -> None:
     """Appends the warnings of raylm to events.jsonl until this process ends. actor: its name in messages."""
-    handler = _EventsHandler(run_dir, 0, actor)
+    handler = _EventsHandler(run_dir, 0, make_job_paths_relative(actor))
     handler.setLevel(logging.WARNING)
     logging.getLogger("raylm").addHandler(handler)
 

@@ -18,7 +18,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
 from raylm.serving.status import APP_NAME, describe_loading, find_application, hide_serve_log, is_ready, run_application
-from raylm.utils.cluster import connect_to_ray, is_local
+from raylm.utils.cluster import connect_to_ray, describe_connecting, is_local
 from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         check_port(config.host, config.port)
         early_plan = plan_server(config)
     startup = ExitStack()
-    begin_phase = startup.enter_context(show_phases("starting Ray"))
+    begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
         startup,  # ends the progress if Ray does not start
         clean_up_processes(has_own_ray=has_own_ray) as children,

@@ -21,6 +21,7 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.runs.checkpoints.layout import CONTENT, EXPERTS, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 _DATE = "data.date (in templates)"
@@ -104,7 +105,7 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         fingerprint["rollout"] = None
     if teacher:
         teacher = fingerprint_content(Model(teacher, config.objective.teacher_revision, "sample"))
-    return fingerprint | {
+    fingerprint |= {
         "data.template (its content)": fingerprint_templates(templates),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
@@ -114,6 +115,7 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
+    return dict(make_job_paths_relative(fingerprint))
 
 
 def quantizes_experts(config: TrainConfig) -> bool:

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from raylm.rollouts.engine import EnginePool
     from raylm.utils.imports import Pickled
 
+Report = Callable[[dict[str, float], Path | None], None]
+"""Gets metrics, and the complete checkpoint that they belong to or None. It waits until all ranks have called it."""
+
 
 @dataclass(frozen=True, slots=True)
 class ReplaySpan:
@@ -53,6 +56,8 @@ class WorkerJob:
     session_steps: int = 0
     """Steps that sessions have taken before. They count in `num_steps`, but not in the data and in the schedule."""
     replay: ReplaySpan | None = None
+    is_trial: bool = False
+    """Whether the run is a trial of a sweep, whose `checkpoint.interval_steps` is the interval of its reports."""
 
     @property
     def attempt_number(self) -> int:
@@ -107,6 +112,8 @@ class WorkerData:
     """The calls of `raylm.Session`, which take the steps."""
     find_window_start: Callable[[int], tuple[int, ...]] = lambda step: ()
     """Returns `CheckpointMeta.window_start` for a number of steps of the data."""
+    report: Report | None = None
+    """Reports to Ray Train. None if it has no controller, because the only worker runs in the driver."""
 
 
 @dataclass(frozen=True, slots=True)

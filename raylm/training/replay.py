@@ -6,6 +6,7 @@ have changed since the nearest checkpoint, the replay writes a checkpoint there 
 
 import logging
 import math
+import os
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from typing import Any
 from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.sources.files import strip_time
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
@@ -172,6 +174,13 @@ def _describe_environment_changes(run: RunDir, original: Attempt, repeated: Atte
     changes += [
         f"{path} has changed"
         for path, version in repeated.files.items()
-        if version and original.files.get(path) not in (version, UNKNOWN)
+        if version and not _is_unchanged(path, version, original.files)
     ]
     return changes + describe_code_changes(original.code, repeated.code)
+
+
+def _is_unchanged(path: str, version: str, recorded: Mapping[str, str]) -> bool:
+    """Returns whether a file has its recorded version. A Ray job has recorded the relative path of a copy."""
+    if path in recorded:
+        return recorded[path] in (version, UNKNOWN)
+    return strip_time(recorded.get(os.path.relpath(path), "")) == strip_time(version)

@@ -45,7 +45,7 @@ from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
 from raylm.training.run_length import describe_steps, warn_about_run_length
-from raylm.utils.cluster import connect_to_ray
+from raylm.utils.cluster import connect_to_ray, describe_connecting
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import work_folder
 from raylm.utils.urls import hide_secrets
@@ -83,6 +83,7 @@ def start_run(
     prepared: PreparedData | None = None,
     resources: Resources | None = None,
     wait_s: float = 0.0,
+    is_trial: bool = False,
 ) -> Iterator[StartedRun]:
     """Starts an attempt of a run. Within the block, the run directory is locked, Ray is connected, and the progress is
     shown. Raises RaylmError.
@@ -90,13 +91,14 @@ def start_run(
     engines: the settings of a session's vLLM engines, which need resources too.
     prepared, resources: the data and the resources, if a sweep already has them for all its trials.
     wait_s: time to wait for another process that uses the run directory.
+    is_trial: see `WorkerJob.is_trial`.
     """
     config = resolved.config
     with open_run_dir(config, wait_s=wait_s) as run:
         point = find_resume_point(config, run)
         _check_fingerprint(resolved, run, point, compute_settings_fingerprint(config))
         events = EventsWriter(run.start)
-        events.write("starting Ray")
+        events.write(describe_connecting(config.cluster.address))
         needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
         with (
             watch_run(run.path),
@@ -115,7 +117,7 @@ def start_run(
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
             _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
-            job = _make_job(resolved, run, point, data, attempt)
+            job = replace(_make_job(resolved, run, point, data, attempt), is_trial=is_trial)
             _log_resume(job, point, earlier)
             begin_run(config, run)
             set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill

@@ -14,7 +14,8 @@ from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError
 from raylm.runs.attempts import FORMAT
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
-from raylm.runs.run_dir import RunDir
+from raylm.runs.control import STOP_FILE
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.nodes import Resources
 from raylm.training.resolve import ResolvedRun
@@ -22,6 +23,7 @@ from raylm.tuning.journal import Journal, SweepState, TrialReport, end_attempt
 from raylm.tuning.search import Search
 from raylm.tuning.space import format_settings
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +79,7 @@ class SweepController:
         self._closing_uploaders: list[Uploader] = []
         self._consecutive_failures = 0
         self.interrupted = False
-        folder = self.state.folder or os.getcwd()
+        folder = make_job_paths_relative(self.state.folder or os.getcwd())
         journal.write("attempt", format=FORMAT, folder=folder, until=trial_configs.until, has_method_rates=True)
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
@@ -110,6 +112,14 @@ class SweepController:
         """Stops the sweep after the current steps of its trials."""
         self.interrupted = True
         logger.info("stopping the sweep; continue it with raylm sweep --resume %s", self.sweep_dir)
+
+    def stop_running_trials(self) -> None:
+        """Asks the running trials to stop after their current step. Ray Tune's own request waits for their next report,
+        and `ray job stop` may kill them before it."""
+        for trial in self.state.trials.values():
+            run_dir = self.trial_dir(trial.number)
+            if trial.state == "running" and (run_dir / MARKER).is_file():
+                (run_dir / STOP_FILE).touch()
 
     def has_more_trials(self) -> bool:
         """Returns whether another trial may start."""

@@ -168,4 +168,6 @@ class _SweepStopper(tune.Stopper):
         return False
 
     def stop_all(self) -> bool:
+        if self._controller.interrupted:  # here, because Tune accepts no result after it: the trials stay unfinished
+            self._controller.stop_running_trials()
         return self._controller.is_over()

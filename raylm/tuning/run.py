@@ -15,7 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
 from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError
-from raylm.runs.control import on_first_signal
+from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
 from raylm.tuning.controller import SweepController
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
@@ -24,9 +24,10 @@ from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.search import Search
 from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
-from raylm.utils.cluster import connect_to_ray, is_local, is_ray_job
+from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
+from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
             )
     with lock_file(folder / MARKER):
         state = read_journal(folder)
-        # Relative paths in the configuration belong to the folder where the sweep was started.
+        # Relative paths in the configuration belong to the folder where the sweep was started. That of a job is `.`.
         with chdir(state.folder if Path(state.folder).is_dir() else "."):
             checked = _check(resumed, folder, str(file))
             _write_config(folder, resumed)
@@ -177,12 +178,8 @@ def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
 
 
 def _resolve_sweep_dir(config: SweepConfig) -> Path:
-    path = Path(config.dir).expanduser()
-    if not path.is_absolute() and is_ray_job():
-        raise RunDirError(
-            "dir", f"{config.dir} is relative, and a Ray job runs in a temporary folder.", "Give a full path."
-        )
-    return Path(os.path.abspath(path))
+    check_outlasts_job(config.dir, "dir")
+    return Path(os.path.abspath(Path(config.dir).expanduser()))
 
 
 def _check(config: SweepConfig, sweep_dir: Path, source: str) -> _CheckedSweep:
@@ -236,6 +233,7 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
             if controller.has_more_trials():
                 from raylm.tuning.ray_tune import run_on_tune
 
+                warn_if_stop_is_short()
                 data = _prepare_datasets(trial_configs, checked.configs, scratch)
                 with (
                     closing(controller),

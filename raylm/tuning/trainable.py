@@ -9,7 +9,6 @@ when the next trial starts.
 """
 
 import math
-import os
 import threading
 import time
 from collections.abc import Mapping
@@ -47,7 +46,9 @@ class RunningTrial:
         self._context = ExitStack()
         prepared = data.get(compute_data_key(self._config))
         # If another process still trains this trial, its driver was killed, and it will end soon.
-        start = start_run(plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S)
+        start = start_run(
+            plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S, is_trial=True
+        )
         self._started = self._context.enter_context(start)
         self._run = self._started.job.run
         self._num_steps = self._started.job.num_steps
@@ -100,7 +101,6 @@ class RunningTrial:
             raise TrainingError(str(self._run.path), f"the training did not stop within {STOP_TIMEOUT_S:g} s.")
 
     def _train(self) -> None:
-        os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
         try:
             write_end_event(self._run, run_workers(self._started))
         except BaseException as error:  # wait_for_report raises it

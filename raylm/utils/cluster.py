@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+STARTING_RAY = "starting Ray"
+CONNECTING_TO_RAY = "connecting to Ray"
 _OWN_RAY = "RAYLM_OWN_RAY"
 _USAGE = "RAY_USAGE_STATS_ENABLED"
 LOCAL_ENVIRONMENT = {
@@ -300,6 +302,11 @@ def is_local(address: str | None) -> bool:
     return not ((ray and ray.is_initialized()) or address or os.environ.get("RAY_ADDRESS"))
 
 
+def describe_connecting(address: str | None) -> str:
+    """Returns the phase in which `connect_to_ray` is called, for the progress."""
+    return STARTING_RAY if is_local(address) else CONNECTING_TO_RAY
+
+
 def uses_local_ray() -> bool:
     """Returns whether this process uses a local Ray that `connect_to_ray` has started. It has no dashboard."""
     return os.environ.get(_OWN_RAY) == "1"
@@ -320,11 +327,6 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                 problem = f"does not start: {first_line(error)}"
                 raise ClusterError("a local Ray", problem, "Free memory, disk or CPU.") from error
             logger.warning("The local Ray did not start in time, retrying: %s", error)
-
-
-def is_ray_job() -> bool:
-    """Returns whether this process is the driver of `ray job submit`."""
-    return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
 
 
 def quiet_ray() -> None:

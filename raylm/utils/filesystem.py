@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.errors import DataError, first_line
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import has_hidden_part, hide_secrets
 
 if TYPE_CHECKING:
@@ -39,8 +40,11 @@ def get_scheme(path: str) -> str:
 
 
 def format_path(path: str) -> str:
-    """Returns a path or URL for messages, without options, signatures and passwords."""
-    return str(hide_secrets(path)).partition("?")[0] if get_scheme(path) else path
+    """Returns a path or URL for messages and records: without options, signatures, passwords, and the temporary
+    folder of a Ray job."""
+    if get_scheme(path):
+        return str(hide_secrets(path)).partition("?")[0]
+    return str(make_job_paths_relative(path))
 
 
 def check_url(path: str) -> None:

@@ -33,6 +33,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.training.run import run_training
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.locks import lock_file
+from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.weights.draft_model import check_separable_layers, keep_layers, select_evenly
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class _Measurement:
 def check_distillation(config: DistillDraftConfig) -> tuple[int, ...]:
     """Makes the checks that need neither Ray nor weights. Returns the indices of the target's blocks in the draft.
     Raises RaylmError."""
+    check_outlasts_job(config.output, "output")
     output = Path(config.output).expanduser().resolve()
     target = resolve_model_folder(config.model)
     if output.exists() and (not output.is_dir() or {path.name for path in output.iterdir()} - {_WORK}):

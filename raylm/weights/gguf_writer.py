@@ -22,6 +22,7 @@ from raylm.models.load import check_not_quantized, load_for_sharding, load_model
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.weight_files import list_weight_files, read_headers
 from raylm.utils.locks import work_folder
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     import numpy as np
@@ -190,7 +191,9 @@ def check_gguf_architecture(config: ModelConfig) -> None:
 
 
 def check_gguf_target(file: Path, gguf_type: str) -> None:
-    """Raises ModelError if the file exists, or its folder or the type does not."""
+    """Raises ModelError if the file exists, or its folder or the type does not, and RunDirError if it would be
+    deleted with a Ray job."""
+    check_outlasts_job(file, "output")
     if gguf_type not in GGUF_TYPES:
         raise ModelError(f"type={gguf_type}", "is not a type of GGUF exports.", suggest_name(gguf_type, GGUF_TYPES))
     if file.exists():

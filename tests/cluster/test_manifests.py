@@ -14,6 +14,7 @@ from raylm.cli import parse
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
+from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 CRDS = Path(os.environ.get("RAYLM_SHARED", "/nonexistent")) / "kuberay-crds"
@@ -88,6 +89,7 @@ def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
     assert command == "raylm"
     assert config.training.resume == "auto"  # for the cluster that follows a failed one
     for pod in _pods(manifest):
+        assert {"name": STOP_WAIT_VARIABLE, "value": "600"} in pod["containers"][0]["env"]
         [mount] = pod["containers"][0]["volumeMounts"]
         assert config.run.dir.startswith(mount["mountPath"])
     storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
@@ -117,6 +119,7 @@ def test_ray_accepts_the_files_of_ray_up(name: str) -> None:
     config = yaml.safe_load((ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8"))
     validate_config(prepare_config(config))
     assert config["docker"]["image"] == IMAGE
+    assert f"--env={STOP_WAIT_VARIABLE}=600" in config["docker"]["run_options"]
 
 
 def _strict(schema: Any) -> Any:

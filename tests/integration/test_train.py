@@ -143,7 +143,9 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     for label, value in (("workers", 2), ("strategy", "ddp"), ("state", "done"), ("rows read", 2 * len(PAIRS) + 1)):
         assert f"<tr><th>{label}</th><td>{value}</td></tr>" in report
     assert f"<td>{json.loads((run / 'data-eval.json').read_text())['rows']}</td>" in report
-    assert {"starting Ray", "tokenizing", "placing the model", "exporting"} <= set(re.findall("<th>(.*?)</th>", report))
+    assert {"connecting to Ray", "tokenizing", "placing the model", "exporting"} <= set(
+        re.findall("<th>(.*?)</th>", report)
+    )
     assert json.loads((run / "data.json").read_text())["used"] == 2 * len(PAIRS)
     delete_run(run)
     assert [path.name for path in run.iterdir()] == [".raylm-run"]  # all that a run writes is known as its own

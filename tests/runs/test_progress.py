@@ -32,8 +32,8 @@ def test_a_terminal_shows_step_loss_and_times_in_one_line(tmp_path: Path) -> Non
     terminal = Terminal()
     with watch_run(tmp_path, terminal):
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 8, "workers": 1})
-        write_lines(tmp_path / "metrics.jsonl", {"step": 3, **STEP})
-    assert "step 3/8  loss 1.873  0:00 elapsed  0:10 left" in terminal.getvalue()
+        write_lines(tmp_path / "metrics.jsonl", {"step": 3, **STEP, "train/tokens_per_second": 12345.6})
+    assert "step 3/8  loss 1.873  12,346 tokens/s  0:00 elapsed  0:10 left" in terminal.getvalue()
 
 
 def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(

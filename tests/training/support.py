@@ -23,7 +23,7 @@ from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.training.fingerprint import compute_settings_fingerprint
-from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.job import Report, WorkerData, WorkerJob
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 
@@ -130,6 +130,8 @@ def run_in_process(
     rollouts: Any = None,
     is_node_preempted: Callable[[], bool] = lambda: False,
     device: torch.device = CPU,
+    report: Report | None = None,
+    is_trial: bool = False,
 ) -> list[dict[str, Any]]:
     """Runs a worker in this process, and returns the lines of metrics.jsonl. stop_after: number of steps after which
     it is killed."""
@@ -149,9 +151,10 @@ def run_in_process(
     stored = (Cache(str(run.reference), "model"),)
     identity = compute_settings_fingerprint(config)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, identity, start_from, reference_caches=stored)
+    job = replace(job, is_trial=is_trial)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
-        data = WorkerData(train, evaluation, rows.missing, rollouts)
+        data = WorkerData(train, evaluation, rows.missing, rollouts, report=report)
         run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
     except Killed:
         pass

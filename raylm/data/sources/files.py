@@ -26,6 +26,7 @@ from raylm.utils.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.utils.ray_jobs import is_in_job_folder
 
 HUB_SCHEME = "hf"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
@@ -148,7 +149,7 @@ def fingerprint_file(path: str) -> str:
     """Returns a string that changes when the file changes. Raises DataError.
 
     For local files it consists of size, modification time, and a digest of the beginning and end; for others see
-    `read_version`.
+    `read_version`. Ray unpacks the files of a job with a new time, so a checksum of all bytes takes its place there.
     """
     if get_scheme(path):
         try:
@@ -163,7 +164,11 @@ def fingerprint_file(path: str) -> str:
         digest.update(file.read(_SAMPLE_BYTES))
         file.seek(max(_SAMPLE_BYTES, status.st_size - _SAMPLE_BYTES))
         digest.update(file.read(_SAMPLE_BYTES))
-    return f"{status.st_size}:{status.st_mtime_ns}:{digest.hexdigest()}"
+        version = status.st_mtime_ns
+        if is_in_job_folder(path):
+            file.seek(0)
+            version = int(hashlib.file_digest(file, "sha256").hexdigest()[:16], 16)
+    return f"{status.st_size}:{version}:{digest.hexdigest()}"
 
 
 def strip_time(fingerprint: str) -> str:

@@ -19,6 +19,7 @@ from raylm.models.generation_config import DEFAULT_SAMPLING, has_sampling, list_
 from raylm.models.load import read_stored_dtype
 from raylm.models.vision import accepts_images, copy_processor
 from raylm.utils.dtypes import DTYPES
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -126,6 +127,8 @@ def _collect_end_token_ids(
 
 
 def check_output_folder(target: Path) -> None:
-    """Raises ModelError if the folder exists and is not empty."""
+    """Raises ModelError if the folder exists and is not empty, and RunDirError if it would be deleted with a Ray
+    job."""
+    check_outlasts_job(target, "output")
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ModelError(str(target), "exists and is not an empty folder.", "Choose another output.")

@@ -68,6 +68,11 @@ def format_checkpoint_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
+def parse_checkpoint_step(path: Path) -> int:
+    """Returns the step in the folder name of a checkpoint, which may have been deleted meanwhile."""
+    return int(path.name.removeprefix("step-"))
+
+
 @dataclass(frozen=True, slots=True)
 class CheckpointMeta:
     """Content of checkpoint.json.
@@ -290,8 +295,7 @@ def check_fingerprint(
             continue  # only one of the two versions of raylm knows it, or the data are not tokenized yet
         old = json.dumps(before[key]) if key in before else defaults.get(re.sub(r"\.\d+\.", "[].", key), "null")
         new = json.dumps(now.get(key))
-        has_moved = old.startswith('"/') and new.startswith('"/') and old.split("/")[-1] == new.split("/")[-1]
-        if old == new or has_moved or key.startswith(may_change) or key in ignored:
+        if old == new or _has_moved(before.get(key), now.get(key)) or key.startswith(may_change) or key in ignored:
             continue
         if key in (ROWS, TOKENS) and earlier.version != __version__:
             remedy = (
@@ -299,6 +303,15 @@ def check_fingerprint(
                 f"{earlier.version}, or train the exported model in a new run.dir."
             )
         raise CheckpointError(str(path), f"was made with {key}={old}, the configuration says {new}.", remedy)
+
+
+def _has_moved(old: object, new: object) -> bool:
+    """Returns whether two values name the same files in other folders. Those of a Ray job are relative paths."""
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return all(first == second or _has_moved(first, second) for first, second in zip(old, new, strict=True))
+    if not (isinstance(old, str) and isinstance(new, str)):
+        return False
+    return (old.startswith("/") or new.startswith("/")) and Path(old).name == Path(new).name
 
 
 def _is_complete(path: Path) -> bool:

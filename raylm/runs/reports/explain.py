@@ -152,8 +152,11 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
 
 
 def _is_same_file(recorded: str, path: str) -> bool:
-    """Returns whether a path is that of a recorded file. The copy of an object may have moved with its run."""
-    return recorded == path or bool(find_digest(path) and Path(recorded).name == Path(path).name)
+    """Returns whether a path is that of a recorded file. A Ray job records relative paths, and the copy of an
+    object may have moved with its run."""
+    return path in (recorded, os.path.realpath(recorded)) or bool(
+        find_digest(path) and Path(recorded).name == Path(path).name
+    )
 
 
 def _read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:

@@ -24,12 +24,13 @@ from raylm.runs.metrics import list_dataset_losses, read_events, read_metrics
 from raylm.runs.reports.html import TEMPLATES, create_figure, write_page
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
+from raylm.utils.cluster import CONNECTING_TO_RAY, STARTING_RAY
 from raylm.utils.formatting import format_duration
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-FIRST_PHASE = "starting Ray"
+FIRST_PHASES = (STARTING_RAY, CONNECTING_TO_RAY)
 LAST_PHASES = ("done", "stopped")
 
 
@@ -88,10 +89,10 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
     """Returns the wall time of each phase, summed over all attempts. The time between two attempts is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
-    phase = FIRST_PHASE
+    phase = STARTING_RAY
     for line, following in pairwise(lines):
         phase = re.sub(r"^rollouts \d+ of \d+$", "generating rollouts", line.get("phase", phase))
-        if phase not in LAST_PHASES and following.get("phase") != FIRST_PHASE:
+        if phase not in LAST_PHASES and following.get("phase") not in FIRST_PHASES:
             seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
     return seconds
 

@@ -11,6 +11,7 @@ from typing import Any
 from raylm.config.base import flatten_settings
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 MAX_METRICS = 1000
@@ -69,7 +70,7 @@ class MlflowTracker:
             tags["group"] = metrics_config.group
         name = metrics_config.run_name or run_dir.name
         self.run_id = self._client.create_run(experiment.experiment_id, run_name=name, tags=tags).info.run_id
-        settings = hide_secrets(flatten_settings(config)).items()
+        settings = make_job_paths_relative(hide_secrets(flatten_settings(config))).items()
         texts = {key: value if isinstance(value, str) else json.dumps(value) for key, value in settings}
         parameters = [Param(key, text[:MAX_LENGTH]) for key, text in texts.items()]
         for start in range(0, len(parameters), MAX_PARAMETERS):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.train import TrainConfig
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 INIT_TIMEOUT_S = 30.0
@@ -32,7 +33,7 @@ class WandbTracker:
             name=metrics_config.run_name or run_dir.name,
             group=metrics_config.group,
             tags=metrics_config.tags,
-            config=hide_secrets(config.model_dump(mode="json")),
+            config=make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))),
             dir=str(run_dir),
             mode=metrics_config.wandb_or_default.mode,
             resume="allow",

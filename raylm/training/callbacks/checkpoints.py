@@ -2,6 +2,7 @@
 
 import contextlib
 import secrets
+import time
 
 import torch
 
@@ -16,6 +17,8 @@ from raylm.training.callbacks.interval import Interval
 from raylm.training.job import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
+MAX_UNSAVED_S = 1800.0
+"""Maximum wall time between two checkpoints, if the user has set no interval."""
 
 
 class Checkpoints(Callback):
@@ -42,6 +45,9 @@ class Checkpoints(Callback):
             per_epoch=config.saves_per_epoch,
             minutes=config.interval_minutes,
         )
+        self._has_time_limit = job.is_trial or not config.has_interval
+        self._saved_at = time.monotonic()
+        self._is_only_for_time = False
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(
@@ -64,12 +70,21 @@ class Checkpoints(Callback):
         self._writer.check()
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """Requests a checkpoint at the end of an interval."""
+        """Requests a checkpoint at the end of an interval, and if the next step would end after MAX_UNSAVED_S."""
         if self._interval.is_due(run, result):
             run.save()
+        elif self._has_time_limit and run.strategy.rank == 0:  # the loop passes the request on to the other ranks
+            self._is_only_for_time = time.monotonic() - self._saved_at + result.seconds > MAX_UNSAVED_S
+            if self._is_only_for_time:
+                run.save()
 
     def save(self, run: Run) -> None:
         """Writes a checkpoint. After the last step, waits until the checkpoint is complete."""
+        # Without a score, so that the best checkpoint does not depend on the speed of the machine. With
+        # `exports_best`, each improvement is saved anyway.
+        is_unscored = self._is_only_for_time and not run.is_over and not run.config.exports_best
+        self._is_only_for_time = False
+        self._saved_at = time.monotonic()
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
         run.show("saving")
@@ -78,7 +93,7 @@ class Checkpoints(Callback):
         if run.scaler and run.strategy.rank == 0:
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
         # A run that is asked to stop ends one step later than it should, and without an evaluation.
-        score = None if run.stopped == REQUESTED else run.config.checkpoint.compute_score(run.metrics)
+        score = None if is_unscored or run.stopped == REQUESTED else run.config.checkpoint.compute_score(run.metrics)
         metric = run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(

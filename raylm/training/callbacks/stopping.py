@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 
 from raylm.errors import ConfigError, suggest_name
-from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused, read_pause_step
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 
@@ -74,6 +74,8 @@ class StopRequests(Callback):
         if run.strategy.rank:
             return
         reason = find_stop_reason(run.job.run.path, run.job.deadline)
+        if reason == REQUESTED and run.job.is_trial and run.step == read_pause_step(run.job.run.path):
+            reason = None  # it stops one step later, so that this step has its evaluation and its report
         if reason:
             run.stop(reason)
         is_preempted = not self._has_saved and self._node_goes_away()

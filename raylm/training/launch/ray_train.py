@@ -1,4 +1,4 @@
-"""Runs training/worker/main.py on Ray Train. No other file in this package imports Ray Train."""
+"""Runs training/worker/main.py on Ray Train. Only this file and ray_reports.py import Ray Train."""
 
 import contextlib
 import itertools
@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror, is_copy
+from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
@@ -31,7 +33,8 @@ from raylm.training.launch.nodes import (
     open_port,
     read_node_resources,
 )
-from raylm.utils.cluster import WORKER_ENVIRONMENT, uses_local_ray
+from raylm.training.launch.ray_reports import report_to_ray_train
+from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
@@ -60,6 +63,8 @@ _FETCH_TIMEOUT_S = 3600.0
 _IDLE_S = 20.0
 _SHORT_WAIT_S = 10.0
 """Wait for resources after which the run reports it."""
+_CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
+"""Ray Train needs one poll of the workers for the last report, and another one for their end. Its default is 2 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +137,8 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         ),
     )
     try:
-        result = trainer.fit().return_value  # of rank 0; None if a worker has failed
+        with set_default_variables(_CONTROLLER_ENVIRONMENT):
+            result = trainer.fit().return_value  # of rank 0; None if a worker has failed
         if result is None:
             raise TrainingError(
                 str(job.run.path),
@@ -179,7 +185,7 @@ class _StartTimeout:
         self.waiting_since: float | None = None
 
     def update(self, is_waiting: bool) -> None:
-        """Raises ClusterError if the run has waited for too long."""
+        """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
         if not is_waiting:
             self.waiting_since = None
             self._is_reported = False
@@ -192,6 +198,9 @@ class _StartTimeout:
                 f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
                 "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
             )
+        if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
+            problem = f"the run was asked to stop while it waited for {self._needed}."
+            raise ClusterError("cluster.num_workers", problem, "Continue with training.resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
             EventsWriter(self._run_dir).write(f"waiting for {self._needed}")
@@ -298,9 +307,10 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         start = _agree_on_start(job, data, rank=rank, world_size=world_size)
         job = replace(job, start_from=start.checkpoint)
         worker_data = _build_worker_data(job, data, rank=rank, world_size=world_size)
+        report = None if settings["in_driver"] else partial(report_to_ray_train, job.run)
         return run_worker(
             job,
-            replace(worker_data, send=start.send),
+            replace(worker_data, send=start.send, report=report),
             device,
             rank=rank,
             world_size=world_size,

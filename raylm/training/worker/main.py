@@ -34,6 +34,7 @@ from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
+from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
@@ -43,6 +44,7 @@ from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
 from raylm.training.worker.memory import choose_experts_folder, resolve_checkpointing
+from raylm.training.worker.overview import log_overview
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
@@ -125,6 +127,8 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     yield from (callback.load() for callback in run.job.callbacks)
     if not run.job.replay:
         yield EarlyStopping()  # after all metrics of the step
+    if data.report:
+        yield Reports(data.report)
 
 
 def run_worker(
@@ -180,6 +184,7 @@ def run_worker(
     scaler = LossScaler() if precision == "fp16" else None
     run = Run(job, strategy, precision, scaler, start_step)
     run.events_file = events
+    log_overview(run)
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
         steps = group_into_steps(
@@ -195,6 +200,7 @@ def run_worker(
         from raylm.training.worker.session import run_session
 
         run_session(run, callbacks, data.session)
+        _send_last_report(run, callbacks)
         return WorkerResult(run.step, None, None)
     try:
         run_loop(run, steps, callbacks)
@@ -202,6 +208,7 @@ def run_worker(
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
+    _send_last_report(run, callbacks)
     exported_step = None
     if events and run.stopped:
         write_atomically(job.run.stopped, run.stopped)
@@ -215,6 +222,13 @@ def run_worker(
             if job.run.uri:
                 copy_results(Path(folder), join_url(job.run.uri, Path(folder).name))
     return WorkerResult(run.step, run.stopped, exported_step)
+
+
+def _send_last_report(run: Run, callbacks: Sequence[Callback]) -> None:
+    """Reports the last checkpoint. `Callback.close` cannot: it also runs after an error, when a rank may be missing."""
+    for callback in callbacks:
+        if isinstance(callback, Reports):
+            callback.send(run)
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:

@@ -223,11 +223,12 @@ def test_wall_time_leaves_out_the_time_between_sessions() -> None:
         event("starting Ray", 1000),
         event("training", 1005),
         event("done", 1025),
-        event("starting Ray", 2000),
+        event("connecting to Ray", 2000),
         event("training", 2001),
     ]
     steps = [{"step": 1, "time": 20.0}, {"step": 2, "time": 40.0}, {"step": 3, "time": 2004.0}]
-    assert sum_phase_seconds(events, steps) == {"starting Ray": 16.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
+    seconds = {"starting Ray": 15.0, "connecting to Ray": 1.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
+    assert sum_phase_seconds(events, steps) == seconds
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from raylm.runs.control import (
     REQUESTED,
     STOP_FILE,
     TIME_LIMIT,
+    describe_stop_limit,
     find_stop_reason,
     is_paused,
     pause_at_step,
@@ -301,3 +302,37 @@ def test_patience_needs_evaluations() -> None:
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0})
     with pytest.raises(ConfigError, match=r"eval_ratio excludes eval"):
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "data.eval": "e.json"})
+
+
+@pytest.mark.parametrize(("pause_step", "last_step"), [(1, 2), (2, 1)])
+def test_a_trial_that_is_asked_to_stop_keeps_the_report_of_its_current_step(
+    pause_step: int, last_step: int, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    pause_at_step(tmp_path, pause_step)
+    (tmp_path / STOP_FILE).touch()
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.global_batch_size=1"), ROWS, is_trial=True)
+    assert lines[-1]["step"] == last_step
+
+
+@pytest.mark.parametrize(
+    ("variables", "limit", "warns"),
+    [
+        ({"RAY_JOB_STOP_WAIT_TIME_S": "3"}, "unless a second signal ends the process", False),
+        ({"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}"}, "kills the job after 3 s", True),
+        ({"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}", "RAY_JOB_STOP_WAIT_TIME_S": "600"}, "kills the job after 600 s", False),
+    ],
+)
+def test_the_log_names_the_time_limit_of_a_job(
+    variables: dict[str, str],
+    limit: str,
+    warns: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.delenv("RAY_JOB_STOP_WAIT_TIME_S", raising=False)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with stop_on_signals(tmp_path):
+        assert limit in describe_stop_limit()
+    assert ("Set RAY_JOB_STOP_WAIT_TIME_S=600" in caplog.text) == warns

@@ -7,6 +7,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
+from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch.nodes import Resources
@@ -43,6 +44,9 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
     for _ in range(2):
         callback.after_controller_state_update(None, InitializingState())
     assert [event["phase"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
+    (tmp_path / STOP_FILE).touch()
+    with pytest.raises(ClusterError, match="was asked to stop while it waited for 1 worker"):
+        callback.after_controller_state_update(None, InitializingState())
     timeout.waiting_since -= config.cluster.start_timeout_s
     with pytest.raises(ClusterError, match=r"no free resources for 1 worker .+ within 1800 s\. See `ray status`"):
         callback.after_controller_state_update(None, InitializingState())

@@ -1,0 +1,61 @@
+"""Reports metrics and checkpoints to Ray Train, through a function of training/launch/ray_reports.py.
+
+A report is a barrier of all ranks, and it waits until Ray Train's controller has fetched the previous one. So a run
+reports about twice a minute. With each report, rank 0 announces the step of the next one, and the steps in between need
+no communication. The cost: of several checkpoints between two reports, Ray Train only learns of the newest.
+"""
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, parse_checkpoint_step
+from raylm.runs.metrics import read_metrics
+from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.training.job import Report
+
+INTERVAL_S = 30.0
+MIN_INTERVAL_STEPS = 5
+
+
+class Reports(Callback):
+    """Reports after the first step, at intervals, and in `send` after the last step."""
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+        self._next_step = 0
+        self._metrics: dict[str, float] = {}
+        self._checkpoint: Path | None = None
+
+    def start(self, run: Run) -> None:
+        """Excludes the checkpoint that the workers start from, which is not new."""
+        self._checkpoint = run.job.start_from
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """Collects the metrics of the step, and reports if it is the announced one."""
+        self._metrics |= run.metrics
+        if self._next_step <= run.step < run.job.num_steps:
+            self.send(run)
+            interval = max(MIN_INTERVAL_STEPS, math.ceil(INTERVAL_S / result.seconds))
+            self._next_step = run.strategy.broadcast(run.step + interval)
+
+    def send(self, run: Run) -> None:
+        """Reports a new complete checkpoint with the metrics of its step, or else the newest value of each metric. All
+        ranks must call it."""
+        if run.strategy.rank:
+            self._report({}, None)
+            return
+        checkpoint = find_newest_checkpoint(run.job.run.checkpoints)
+        if checkpoint is None or checkpoint == self._checkpoint:
+            self._report(_select_numbers({**self._metrics, "step": run.step}), None)
+            return
+        self._checkpoint = checkpoint
+        step = parse_checkpoint_step(checkpoint)
+        lines = [line for line in read_metrics(run.job.run.path) if line["step"] == step]
+        metrics = {name: value for line in lines for name, value in line.items() if name != "time"}
+        self._report(_select_numbers({**metrics, "step": step}), checkpoint)
+
+
+def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
+    """Returns the metrics that are numbers. The callbacks of users can log other values."""
+    return {name: value for name, value in metrics.items() if isinstance(value, int | float)}

@@ -1,0 +1,69 @@
+"""What differs in a Ray job (`ray job submit`): its working directory is temporary, and a stop has a time limit.
+
+Ray unpacks `--working-dir` into a folder whose name is a hash of all files, and deletes it after the job. Workers need
+absolute paths into this folder. Records that outlast the job get paths relative to it instead, which are valid in the
+next job and in the folder from which the job was submitted.
+"""
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from raylm.errors import RunDirError
+
+STOP_WAIT_VARIABLE = "RAY_JOB_STOP_WAIT_TIME_S"
+DEFAULT_STOP_WAIT_S = 3
+"""Ray's default time between SIGTERM and SIGKILL in `ray job stop`."""
+_JOB_PATH = re.compile(r"/.*?/runtime_resources/working_dir_files/[^/]+(?:/(?P<relative>.*))?")
+
+
+def is_ray_job() -> bool:
+    """Returns whether this process is the driver of `ray job submit`."""
+    return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
+
+
+def read_stop_wait_s() -> int | None:
+    """Returns the seconds after which `ray job stop` kills this process, or None if it is not the driver of a job.
+
+    The driver inherits the variable from the job's supervisor, which applies it.
+    """
+    if not is_ray_job():
+        return None
+    value = os.environ.get(STOP_WAIT_VARIABLE, "").strip()
+    return int(value) if value.isdecimal() else DEFAULT_STOP_WAIT_S
+
+
+def is_in_job_folder(path: str | Path) -> bool:
+    """Returns whether a path is in the temporary working directory of a job."""
+    return _JOB_PATH.fullmatch(os.path.abspath(path)) is not None
+
+
+def make_job_paths_relative(value: Any) -> Any:
+    """Makes the paths in a JSON value relative to the working directory of a job, if they are in it. Also works in the
+    workers of the job, and for `file.py:name`."""
+    if isinstance(value, Mapping):
+        return {key: make_job_paths_relative(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(make_job_paths_relative(inner) for inner in value)
+    match = _JOB_PATH.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        return value
+    return match["relative"] or "."
+
+
+def check_outlasts_job(
+    output: str | Path, setting: str, remedy: str = "Use an absolute path on shared storage."
+) -> None:
+    """Raises RunDirError if this process is the driver of a job, and Ray would delete an output with the job's working
+    directory. setting: its name in the message."""
+    if not is_ray_job():
+        return
+    path = Path(output).expanduser()
+    if not path.is_absolute():
+        raise RunDirError(setting, f"{output} is a relative path, but a Ray job runs in a temporary folder.", remedy)
+    if is_in_job_folder(path):
+        raise RunDirError(
+            setting, f"{make_job_paths_relative(str(path))} is in the temporary folder of a Ray job.", remedy
+        )
