@@ -72,6 +72,7 @@ from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -155,6 +156,7 @@ class _PendingJob:
 
 def check_evaluation(config: EvaluateConfig) -> None:
     """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
+    check_outlasts_job(config.output, "output")
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
         list_files([source], "the setting data")
@@ -166,6 +168,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
+    check_outlasts_job(config.output, "output")
     config = _add_default_data(config)
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])

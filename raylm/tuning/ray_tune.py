@@ -143,4 +143,6 @@ class _SweepStopper(tune.Stopper):
         return not result["ended"] and self._controller.should_stop(number)
 
     def stop_all(self) -> bool:
+        if self._controller.interrupted:  # here, because Tune accepts no result after it: the trials stay unfinished
+            self._controller.stop_running_trials()
         return self._controller.is_over()
