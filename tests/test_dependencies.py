@@ -67,7 +67,7 @@ def test_no_file_says_to_install_raylm_by_name() -> None:
     folders = ("benchmarks", "cluster", "docs", "examples", "jobs", "raylm", "serve", "tests", "tune")
     paths = [path for folder in folders for path in (ROOT / folder).rglob("*")]
     paths = [path for path in paths if path.suffix in (".ipynb", ".jinja", ".md", ".py", ".toml", ".yaml")]
-    paths += [ROOT / "README.md", ROOT / "CONTRIBUTING.md"]
+    paths += [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
     assert [path for path in paths if INSTALL_BY_NAME.search(path.read_text(encoding="utf-8"))] == []
 
 

@@ -19,6 +19,7 @@ import raylm
 from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, suggest_name
+from raylm.utils.display import make_log_formatter
 
 # In the order of `raylm --help`.
 _COMMANDS = (
@@ -39,9 +40,9 @@ _COMMANDS = (
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     options = parse(arguments)
-    line_format = "%(message)s" if sys.stderr.isatty() else "%(asctime)s %(levelname)s %(message)s"
-    # Of other libraries, only warnings.
-    logging.basicConfig(format=line_format, datefmt="%Y-%m-%d %H:%M:%S", stream=sys.stderr)
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(make_log_formatter())
+    logging.basicConfig(handlers=[handler])  # of other libraries, only warnings
     logging.getLogger("raylm").setLevel(logging.INFO)
     try:
         code: int = options.run(options) or 0

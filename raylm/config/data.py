@@ -46,7 +46,7 @@ class SourceConfig(BaseConfig):
     columns: dict[str, str | tuple[str, ...]] = {}
     """Maps keys of the format to keys in the data, such as {question: problem, answer: solution}. The columns in a list
     are joined, and can be missing in a row: {question: [context, problem]}."""
-    weight: float = Field(1.0, gt=0, le=1000)
+    weight: float = Field(default=1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
     next epoch."""
     template: str | None = None
@@ -170,7 +170,7 @@ class DataConfig(BaseConfig):
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
     """Tokens that carry loss: those of every assistant turn, of the last one, or all. Plain text always carries loss on
     every token."""
-    max_seq_len: int = Field(1024, ge=8)
+    max_seq_len: int = Field(default=1024, ge=8)
     """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
     truncation: Literal["drop", "keep_start", "keep_end", "split"] = "drop"
     """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
@@ -184,20 +184,20 @@ class DataConfig(BaseConfig):
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
     allow_special_tokens: bool = False
     """Turn the names of control tokens in messages into control tokens. If false, they stay text."""
-    max_rows: int | None = Field(None, ge=1)
+    max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to read from each dataset: the first ones in the order of its files."""
-    sample: float = Field(1.0, gt=0, le=1)
+    sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `run.seed`."""
     on_bad_row: Literal["error", "quarantine"] = "error"
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""
-    max_bad_ratio: float = Field(0.2, ge=0, le=1)
+    max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
     """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
-    window_bytes: int = Field(128 * 2**20, ge=256)
+    window_bytes: int = Field(default=128 * 2**20, ge=256)
     """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
     in several windows, each with an equal part of every dataset. The memory of a run depends on this size, and not on
     that of the data."""
-    piece_bytes: int = Field(2 * 2**20, ge=256)
+    piece_bytes: int = Field(default=2 * 2**20, ge=256)
     """Bytes of text that one task tokenizes, and that one file of the cache covers."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
     """Keep tokenized rows for later epochs and runs: in ~/.cache/raylm/data on the node of the driver (true), in the

@@ -43,7 +43,7 @@ class TaskConfig(BaseConfig):
     """Ask in the model's chat format: the prompt is a user message, and the choice is the assistant turn after it."""
     pattern: str = r"(?s)\S.*\S|\S"
     """Regular expression for the answer in the completion. The last match counts. Default: all of it."""
-    max_tokens: int = Field(256, ge=1)
+    max_tokens: int = Field(default=256, ge=1)
     """Maximum length of a completion in tokens."""
     stop: tuple[str, ...] = ()
     """Strings that end a completion."""
@@ -52,7 +52,7 @@ class TaskConfig(BaseConfig):
     code: str = ""
     """Template of a Python program, in which {{ text }} is the generated code. The answer is correct if the
     last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
-    num_fewshot: int | None = Field(None, ge=0)
+    num_fewshot: int | None = Field(default=None, ge=0)
     """Number of few-shot examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
 
     @model_validator(mode="after")
@@ -77,7 +77,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Names of tasks, and YAML files with your own ones (docs/evaluation.md)."""
     task_data: Location | None = None
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
-    limit: int | None = Field(100, ge=1)
+    limit: int | None = Field(default=100, ge=1)
     """Maximum number of questions per task."""
 
 
@@ -105,19 +105,19 @@ class EvaluateConfig(ActorPlacementConfig):
     data: EvalSources = ()
     """Datasets in any format that `data.train` accepts, for the loss on their assistant turns. Default without tasks:
     `data.eval` of the run, if the model is a run directory."""
-    sample_completions: int = Field(10, ge=0)
+    sample_completions: int = Field(default=10, ge=0)
     """Number of rows of each dataset for which the model also generates a short completion, for the report."""
     rewards: RewardSources = ()
     """Reward functions, as `file.py:name`, or reward models. The model then generates completions for the rows of
     `data`, and the metric is their mean reward instead of the loss. In Python, also the functions themselves."""
-    max_tokens: int = Field(256, ge=1)
+    max_tokens: int = Field(default=256, ge=1)
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
     """System prompt for conversations that have none, as `data.system`."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
-    limit: int | None = Field(None, ge=1)
+    limit: int | None = Field(default=None, ge=1)
     """Maximum number of rows per task or dataset. They are spread evenly over the file."""
     output: Location = "runs/evals"
     """Folder for the results. It has a folder for each model with a JSON Lines file for each task."""
@@ -136,7 +136,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """Maximum number of tokens of a row. Longer ones are counted and not scored. Default: the model's maximum."""
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Precision of the arithmetic, as `training.precision`."""
-    num_replicas: int = Field(1, ge=1)
+    num_replicas: int = Field(default=1, ge=1)
     """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
     allow_code: bool = False
     """Allow tasks that run generated code, such as `humaneval`."""
@@ -176,9 +176,9 @@ class JudgeConfig(BaseConfig):
     """Instruction that says which completion is better."""
     options: dict[str, Any] = {"temperature": 0}
     """Further parameters of the requests. Remove temperature with {} if the judge does not support it."""
-    num_requests: int = Field(8, ge=1)
+    num_requests: int = Field(default=8, ge=1)
     """Number of requests at the same time."""
-    output: Location = Field("verdicts.jsonl", pattern=r"\.jsonl$")
+    output: Location = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
     """JSON Lines file for the verdicts with their reasons."""
     overwrite: bool = False
     """Replace verdicts about other completions or by another judge."""

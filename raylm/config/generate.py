@@ -41,36 +41,36 @@ class GenerateConfig(ActorPlacementConfig):
     turns: Literal["last", "all"] = "last"
     """`last`: generate the last assistant turn of a conversation. `all`: generate each assistant turn in order, with
     the earlier completions as history."""
-    max_rows: int | None = Field(None, ge=1)
+    max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to read: the first ones in the order of the files."""
     on_error: Literal["keep", "stop"] = "keep"
     """`keep`: a row that fails is counted and written with the reason. `stop`: it stops the run."""
     overwrite: bool = False
     """Start from scratch if the output has completions made with other settings or other input."""
 
-    n: int = Field(1, ge=1)
+    n: int = Field(default=1, ge=1)
     """Number of completions per prompt."""
-    max_tokens: int = Field(256, ge=1)
+    max_tokens: int = Field(default=256, ge=1)
     """Maximum length of a completion in tokens."""
-    temperature: float = Field(0.0, ge=0)
+    temperature: float = Field(default=0.0, ge=0)
     """Sampling temperature; 0 is greedy. The model's generation_config.json is not used."""
-    top_p: float = Field(1.0, gt=0, le=1)
+    top_p: float = Field(default=1.0, gt=0, le=1)
     """Sample only from the most likely tokens whose probabilities add up to this value."""
-    top_k: int = Field(0, ge=0)
+    top_k: int = Field(default=0, ge=0)
     """Sample only from this many of the most likely tokens. 0: all tokens."""
-    min_p: float = Field(0.0, ge=0, le=1)
+    min_p: float = Field(default=0.0, ge=0, le=1)
     """Minimum probability of a token, relative to the most likely one."""
-    repetition_penalty: float = Field(1.0, gt=0)
+    repetition_penalty: float = Field(default=1.0, gt=0)
     """Values above 1 make tokens less likely that occur in the prompt or in the completion so far."""
-    presence_penalty: float = Field(0.0, ge=-2, le=2)
+    presence_penalty: float = Field(default=0.0, ge=-2, le=2)
     """Subtracted from the logits of tokens that occur in the completion so far."""
-    frequency_penalty: float = Field(0.0, ge=-2, le=2)
+    frequency_penalty: float = Field(default=0.0, ge=-2, le=2)
     """Subtracted from the logit of a token once for each of its occurrences in the completion so far."""
     stop: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Strings that end a completion. They are not part of it."""
-    seed: int = Field(0, ge=0)
+    seed: int = Field(default=0, ge=0)
     """Seed of sampling. The seed of each row is derived from it and the row's id."""
-    logprobs: int | None = Field(None, ge=0)
+    logprobs: int | None = Field(default=None, ge=0)
     """Return the log-probability of each token of the completion, and of this many of the most likely tokens at its
     position. They are computed before temperature and top_p are applied."""
     token_ids: bool | None = None
@@ -82,15 +82,15 @@ class GenerateConfig(ActorPlacementConfig):
     """Maximum length of prompt and completion in tokens. Default: the model's own."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
-    kv_cache_gib: float = Field(1.0, gt=0)
+    kv_cache_gib: float = Field(default=1.0, gt=0)
     """Size of the KV cache in GiB on a machine without GPU."""
     engine: dict[str, Any] = {}
     """Further engine arguments under vLLM's own names, such as `tensor_parallel_size`."""
-    num_replicas: int = Field(1, ge=1)
+    num_replicas: int = Field(default=1, ge=1)
     """Number of engines that work in parallel."""
-    num_cpus: int = Field(1, ge=1)
+    num_cpus: int = Field(default=1, ge=1)
     """CPUs per engine. Without GPU, also its number of compute threads."""
-    batch_size: int = Field(64, ge=1)
+    batch_size: int = Field(default=64, ge=1)
     """Rows that are sent to an engine, and written to the output, at once. An engine always works on several batches.
     """
     cluster_address: str | None = None

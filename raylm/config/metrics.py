@@ -50,7 +50,7 @@ class MetricsConfig(BaseConfig):
 
     report_to: tuple[TrackerName, ...] = ("tensorboard",)
     """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""
-    log_interval_steps: int = Field(1, ge=1)
+    log_interval_steps: int = Field(default=1, ge=1)
     """Steps between two lines of metrics.jsonl. Metrics are read from the device only for these steps."""
     project: Name = "raylm"
     """Project (W&B) or experiment (MLflow) of the run."""

@@ -32,7 +32,7 @@ class RewardConfig(ActorPlacementConfig):
     Python, also the function itself."""
     weight: float = 1.0
     """Factor of its rewards in the sum over all sources."""
-    num_gpus: float = Field(0.0, ge=0)
+    num_gpus: float = Field(default=0.0, ge=0)
     """GPUs for a reward model, such as 0.5. 0: it runs on CPUs."""
     revision: str | None = None
     """Branch, tag or commit of a reward model on the hub."""
@@ -74,12 +74,12 @@ class RolloutConfig(ActorPlacementConfig):
     rewards: RewardSources = ()
     """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
     `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
-    num_generations: int = Field(8, ge=1)
+    num_generations: int = Field(default=8, ge=1)
     """Number of rollouts for each prompt (the group size). Only `online_distill` works with one."""
-    max_tokens: int = Field(256, ge=1)
+    max_tokens: int = Field(default=256, ge=1)
     """Maximum length of a completion in tokens. Prompts longer than `data.max_seq_len` minus this number are
     rejected."""
-    temperature: float = Field(1.0, gt=0)
+    temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
     environment: CodeLocation | tuple[CodeLocation, ...] | None = None
     """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, a list of functions that
@@ -91,28 +91,28 @@ class RolloutConfig(ActorPlacementConfig):
     agent: Annotated[str, ACCEPT_OBJECT] | None = None
     """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
     the URL in OPENAI_BASE_URL. In Python, also the function itself."""
-    max_turns: int = Field(8, ge=1)
+    max_turns: int = Field(default=8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
-    tool_timeout_s: float = Field(60.0, gt=0)
+    tool_timeout_s: float = Field(default=60.0, gt=0)
     """With `environment`: maximum time of a call of a tool. The model gets the error as its result. It also limits
     the cleanup after a rollout, with `agent` too."""
-    timeout_s: float = Field(600.0, gt=0)
+    timeout_s: float = Field(default=600.0, gt=0)
     """Maximum time of a rollout with `environment` or `agent`. Later ones have no reward. It must be below
     `cluster.stuck_timeout_s`."""
-    steps_per_generation: int = Field(1, ge=1)
+    steps_per_generation: int = Field(default=1, ge=1)
     """Number of optimizer steps whose rollouts are generated together, as one generation batch. More steps need fewer
     updates of the engines' weights, but train on older rollouts. Only the policy gradients correct for this."""
-    max_staleness: int = Field(0, ge=0)
+    max_staleness: int = Field(default=0, ge=0)
     """Number of generation batches that are generated ahead, while earlier ones are trained on. The rollouts are then
     off-policy by this number of batches, which only the policy gradients correct. Saves time if engines and workers
     have their own GPUs."""
-    num_engines: int = Field(1, ge=1)
+    num_engines: int = Field(default=1, ge=1)
     """Number of vLLM engines."""
     engine: dict[str, Any] = {}
     """Further arguments of the engines, under vLLM's names, such as {tensor_parallel_size: 2}."""
-    reward_timeout_s: float = Field(60.0, gt=0)
+    reward_timeout_s: float = Field(default=60.0, gt=0)
     """Maximum time of a call of a reward function, which scores the rollouts of one prompt."""
-    max_unscored_ratio: float = Field(0.1, ge=0, le=1)
+    max_unscored_ratio: float = Field(default=0.1, ge=0, le=1)
     """Maximum fraction of rollouts without a reward, for example because a function failed, as the mean of 8 generation
     batches or evaluations. The run stops above it, or if no rollout of a generation batch has a reward, but not because
     of a single call. 0: it stops at the first such rollout. 1: it never stops."""

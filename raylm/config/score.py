@@ -32,15 +32,15 @@ class ScoreConfig(ActorPlacementConfig):
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum length of a conversation in tokens. Default: the model's maximum."""
-    max_rows: int | None = Field(None, ge=1)
+    max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to score."""
     overwrite: bool = False
     """Replace an output made with other settings or other input."""
-    batch_size: int = Field(64, ge=1)
+    batch_size: int = Field(default=64, ge=1)
     """Rows that are sent to a replica at once."""
-    num_replicas: int = Field(1, ge=1)
+    num_replicas: int = Field(default=1, ge=1)
     """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
-    num_cpus: int = Field(1, ge=1)
+    num_cpus: int = Field(default=1, ge=1)
     """CPUs per replica. Without GPU, also its number of threads."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""

@@ -45,7 +45,7 @@ class LimitsConfig(BaseConfig):
     request_timeout_s: Annotated[float, Field(gt=0)] | None = None
     """Maximum time in seconds from the arrival of a request to the end of its response, including the queue. After it,
     the client gets status 504, or an error event if the response is a stream that has begun."""
-    max_request_mib: float = Field(16.0, gt=0)
+    max_request_mib: float = Field(default=16.0, gt=0)
     """Maximum size of a request body in MiB; a larger one gets status 413."""
     requests_per_minute: Count | None = None
     """Maximum number of requests per minute for API keys without their own limit; further ones get status 429."""
@@ -94,19 +94,19 @@ class ModelArgs(ActorPlacementConfig):
     verify: bool = True
     """Whether a replica compares its engine with the `verify.json` of the model and of each adapter, and refuses other
     weights."""
-    kv_cache_gib: float = Field(1.0, gt=0)
+    kv_cache_gib: float = Field(default=1.0, gt=0)
     """Size of the KV cache of a replica in GiB, on machines without GPU. On a GPU, set
     `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
     """Number of engines. `[min, max]` scales with the number of ongoing requests; with min 0, an idle model has no
     replica."""
-    target_ongoing_requests: float = Field(16, gt=0)
+    target_ongoing_requests: float = Field(default=16, gt=0)
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
-    downscale_delay_s: float = Field(600, ge=0)
+    downscale_delay_s: float = Field(default=600, ge=0)
     """Time in seconds with less load before a replica is removed when `num_replicas` is `[min, max]`."""
-    graceful_shutdown_timeout_s: float = Field(30, ge=0)
+    graceful_shutdown_timeout_s: float = Field(default=30, ge=0)
     """Time in seconds that a replica has to finish its requests before it is stopped or replaced."""
-    num_cpus: int = Field(1, ge=1)
+    num_cpus: int = Field(default=1, ge=1)
     """CPUs per replica. Without GPU and with several replicas, also the number of compute threads of the engine."""
     num_gpus: float | Literal["auto"] = "auto"
     """GPUs per replica, on one node unless `engine.distributed_executor_backend` is `ray`. `auto`: one for each rank of
@@ -115,7 +115,7 @@ class ModelArgs(ActorPlacementConfig):
     placement_group_strategy: PlacementStrategy | None = None
     """With `engine.distributed_executor_backend=ray`: how Ray distributes the ranks of a replica over nodes, as
     `cluster.placement_strategy` of a training."""
-    tool_call_parser: str = Field("auto", min_length=1)
+    tool_call_parser: str = Field(default="auto", min_length=1)
     """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
     template if that is unambiguous (docs/serving.md)."""
     speculation: SpeculationConfig | None = None
@@ -125,7 +125,7 @@ class ModelArgs(ActorPlacementConfig):
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
-    max_loras: int = Field(8, ge=1)
+    max_loras: int = Field(default=8, ge=1)
     """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
@@ -236,9 +236,9 @@ class ServeConfig(ServeArgs):
     cluster. `raylm deploy` upgrades the one with this name."""
     route_prefix: str = "/"
     """Path below which the application responds, such as `/support`. OpenAI clients then use `/support/v1`."""
-    host: str = Field("127.0.0.1", min_length=1)
+    host: str = Field(default="127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""
-    port: int = Field(8000, ge=1, le=65535)
+    port: int = Field(default=8000, ge=1, le=65535)
     """Port to listen on."""
     proxy: Literal["auto", "haproxy", "python"] = "auto"
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
@@ -250,7 +250,7 @@ class ServeConfig(ServeArgs):
     """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
-    start_timeout_s: float = Field(600.0, gt=0)
+    start_timeout_s: float = Field(default=600.0, gt=0)
     """Maximum time in seconds until the server responds."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""

@@ -23,13 +23,13 @@ Attention = Literal[
 class RunConfig(BaseConfig):
     """Output folder and random seed of a run."""
 
-    dir: Location = Field("runs/train", min_length=1)
+    dir: Location = Field(default="runs/train", min_length=1)
     """Folder for all files of the run, such as `$SCRATCH/runs/a`. On a cluster, all nodes need access to it."""
     storage_path: Location | None = None
     """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With a URI, such
     as `s3://bucket/runs`, the nodes of a cluster need no shared folder: checkpoints and the exported model are stored
     there."""
-    seed: int = Field(0, ge=0, lt=2**31)
+    seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed of the data order, dropout and the initialization of new weights."""
     overwrite: bool = False
     """Delete an earlier run in `run.dir` first. Only files that raylm has written are deleted."""
@@ -44,14 +44,14 @@ class RopeConfig(BaseConfig):
     """Ratio between the new context and the original one, before any scaling that the model has already."""
     original_max_position_embeddings: Annotated[int, Field(ge=1)] | None = None
     """Original context in tokens. Default: from the model's configuration."""
-    beta_fast: float = Field(32.0, gt=0)
+    beta_fast: float = Field(default=32.0, gt=0)
     """`yarn`: dimensions with more rotations than this over the original context are not changed."""
-    beta_slow: float = Field(1.0, gt=0)
+    beta_slow: float = Field(default=1.0, gt=0)
     """`yarn`: dimensions with fewer rotations than this over the original context are interpolated by the full factor.
     """
-    low_freq_factor: float = Field(1.0, gt=0)
+    low_freq_factor: float = Field(default=1.0, gt=0)
     """`llama3`: wavelengths above the original context divided by this value are interpolated by the full factor."""
-    high_freq_factor: float = Field(4.0, gt=0)
+    high_freq_factor: float = Field(default=4.0, gt=0)
     """`llama3`: wavelengths below the original context divided by this value are not changed."""
 
 
@@ -82,7 +82,7 @@ class ClusterConfig(WorkerPlacementConfig):
     num_workers: Annotated[int, Field(ge=1)] | tuple[Annotated[int, Field(ge=1)], Annotated[int, Field(ge=1)]] = 1
     """Number of training workers (ranks). `[min, max]` is elastic: the run uses as many workers as the cluster has
     resources for, continues with fewer if it loses one, and grows again when resources return."""
-    resize_interval_s: float = Field(60.0, ge=0)
+    resize_interval_s: float = Field(default=60.0, ge=0)
     """Minimum time in seconds between two checks whether an elastic run can grow."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPUs per worker. Without GPU, also its number of threads. Default: 1 with GPU, otherwise an equal part of the
@@ -90,12 +90,12 @@ class ClusterConfig(WorkerPlacementConfig):
     use_gpu: bool | Literal["auto"] = "auto"
     """Reserve one GPU per worker. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set.
     Too few GPUs are an error, or a wait on a cluster that can grow."""
-    start_timeout_s: float = Field(1800.0, gt=0)
+    start_timeout_s: float = Field(default=1800.0, gt=0)
     """Maximum time in seconds to wait for free resources, for example while other runs use them, or while an autoscaler
     starts nodes."""
-    max_failures: int = Field(3, ge=0)
+    max_failures: int = Field(default=3, ge=0)
     """Maximum number of restarts from the newest checkpoint after a worker is lost."""
-    stuck_timeout_s: float = Field(1800.0, gt=0)
+    stuck_timeout_s: float = Field(default=1800.0, gt=0)
     """Time in seconds without progress of a rank after which the workers are restarted. It must be longer than loading
     the model, a micro-batch, and a part of an evaluation."""
 

@@ -121,7 +121,7 @@ class SearchConfig(BaseConfig):
     name: Literal["grid", "random", "optuna"] = "random"
     """`grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE, arXiv:1206.2944
     and 2304.11127)."""
-    startup_trials: int = Field(8, ge=1)
+    startup_trials: int = Field(default=8, ge=1)
     """`optuna`: number of random trials before it learns."""
 
     @model_validator(mode="after")
@@ -136,10 +136,10 @@ class SchedulerConfig(BaseConfig):
 
     name: Literal["none", "asha"] = "none"
     """`asha` (arXiv:1810.05934): at each rung, stops a trial that is not among the best 1/reduction_factor."""
-    grace_percent: float = Field(1.0, gt=0, lt=100)
+    grace_percent: float = Field(default=1.0, gt=0, lt=100)
     """Minimum progress of a trial before it can be stopped, in percent of its steps. This is the first rung, and
     each further rung is at `reduction_factor` times the progress."""
-    reduction_factor: float = Field(3.0, gt=1)
+    reduction_factor: float = Field(default=3.0, gt=1)
     """After a rung, 1/reduction_factor of the trials continue."""
 
     @model_validator(mode="after")
@@ -192,7 +192,7 @@ class SweepConfig(BaseConfig):
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
-    dir: Location = Field("runs/sweep", min_length=1)
+    dir: Location = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
     space: Space = Field(min_length=1)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
@@ -212,7 +212,7 @@ class SweepConfig(BaseConfig):
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum number of trials that run at the same time. `auto`: as many as fit into the cluster."""
-    seed: int = Field(0, ge=0, lt=2**31)
+    seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed of the search. The trainings use `run.seed` of the base."""
     keep: Literal["best", "all"] = "best"
     """Trials whose checkpoints are kept."""

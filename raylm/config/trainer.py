@@ -66,12 +66,12 @@ class TrainerConfig(BaseConfig):
     """Number of passes over the data. Default: 1, or with `max_steps` as many as it needs."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Number of optimizer steps. If `num_epochs` is set too, the run ends at the first of both."""
-    global_batch_size: int = Field(8, ge=1)
+    global_batch_size: int = Field(default=8, ge=1)
     """Packed sequences per optimizer step, over all ranks. The number of gradient accumulation steps follows from
     it."""
-    micro_batch_size: int = Field(1, ge=1)
+    micro_batch_size: int = Field(default=1, ge=1)
     """Packed sequences per rank and forward pass."""
-    sequence_parallel_size: int = Field(1, ge=1)
+    sequence_parallel_size: int = Field(default=1, ge=1)
     """Number of ranks that split the tokens of each packed sequence among them, for long sequences
     (docs/long-context.md). Must divide `cluster.num_workers`. Needs `model.attention=segments`."""
     precision: Precision = "auto"
@@ -162,15 +162,15 @@ class OptimizerConfig(BaseConfig):
 
     name: str = "adamw"
     """Name of the optimizer; `raylm optim list` prints all."""
-    learning_rate: float = Field(BASE_LEARNING_RATE, gt=0)
+    learning_rate: float = Field(default=BASE_LEARNING_RATE, gt=0)
     """Peak learning rate. The default depends on `training.method`: 2e-4 for `lora` and `qlora`, and 1e-3 for
     `trainable_tokens`, except with preference and online objectives (docs/training.md). A resumed run keeps its rate
     unless you set one."""
-    weight_decay: float = Field(0.0, ge=0)
+    weight_decay: float = Field(default=0.0, ge=0)
     """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
     decay_embeddings: bool = True
     """Apply weight decay to embeddings too, and to an output layer that shares their weights."""
-    max_grad_norm: float = Field(1.0, gt=0)
+    max_grad_norm: float = Field(default=1.0, gt=0)
     """Maximum global norm of the gradient; larger gradients are clipped."""
     learning_rates: dict[str, Annotated[float, Field(ge=0)]] = {}
     """Peak learning rates for parameters whose name matches a pattern, such as `{"embed_tokens": 1e-6}`, as in
@@ -183,12 +183,12 @@ class OptimizerConfig(BaseConfig):
 class LossConfig(BaseConfig):
     """Additional terms of the training loss. They do not apply to evaluation."""
 
-    label_smoothing: float = Field(0.0, ge=0, lt=1)
+    label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     """Fraction of each target that is distributed evenly over the vocabulary (arXiv:1512.00567)."""
-    neftune_alpha: float = Field(0.0, ge=0)
+    neftune_alpha: float = Field(default=0.0, ge=0)
     """NEFTune (arXiv:2310.05914): adds uniform noise of up to alpha / sqrt(tokens of the sequence x hidden size) to the
     embeddings."""
-    router_aux_loss_coef: float = Field(0.0, ge=0)
+    router_aux_loss_coef: float = Field(default=0.0, ge=0)
     """Weight of the load-balancing loss of a mixture-of-experts model (arXiv:2101.03961), such as 0.001. It is computed
     for each sequence and layer, and logged as `train/router_aux_loss`. The value in the model's config.json is not
     used."""
@@ -200,17 +200,17 @@ class ScheduleConfig(BaseConfig):
     name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
     """Shape after the warm-up. `wsd` is constant and decays linearly at the end. `inverse_sqrt` decays with
     sqrt(warm-up steps / step), so it needs a warm-up."""
-    warmup_steps: int = Field(0, ge=0)
+    warmup_steps: int = Field(default=0, ge=0)
     """Steps in which the learning rate rises from 0."""
-    warmup_ratio: float = Field(0.0, ge=0, lt=1)
+    warmup_ratio: float = Field(default=0.0, ge=0, lt=1)
     """Warm-up as a fraction of the steps of the run, such as 0.1, in place of `warmup_steps`."""
     warmup_type: Literal["linear", "log"] = "linear"
     """Shape of the warm-up. `log` rises with log(step) / log(warm-up steps), the default of DeepSpeed's schedulers."""
-    min_ratio: float = Field(0.0, ge=0, le=1)
+    min_ratio: float = Field(default=0.0, ge=0, le=1)
     """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
-    power: float = Field(1.0, gt=0)
+    power: float = Field(default=1.0, gt=0)
     """`polynomial`: exponent."""
-    decay_ratio: float = Field(0.1, gt=0, le=1)
+    decay_ratio: float = Field(default=0.1, gt=0, le=1)
     """`wsd`: fraction of the steps after the warm-up in which the learning rate decays."""
 
     @model_validator(mode="after")
@@ -228,11 +228,11 @@ class LoraConfig(BaseConfig):
     adapter: Location | None = None
     """Folder of an adapter to continue from, saved by raylm or PEFT. It determines all other settings of this section
     except `dropout`."""
-    rank: int = Field(16, ge=1)
+    rank: int = Field(default=16, ge=1)
     """Rank of the adapters."""
-    alpha: float = Field(32.0, gt=0)
+    alpha: float = Field(default=32.0, gt=0)
     """Scale of the adapters: their output is multiplied by alpha / rank."""
-    dropout: float = Field(0.0, ge=0, lt=1)
+    dropout: float = Field(default=0.0, ge=0, lt=1)
     """Dropout on the input of the adapters. Only for `objective.name=sft`; the others train without dropout."""
     target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
     """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and routers. In
@@ -240,7 +240,7 @@ class LoraConfig(BaseConfig):
     expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
     """Rank of the adapters of each expert in a mixture-of-experts model. 0: experts are not trained. `auto`: `rank`
     divided by the number of experts per token. Servers then need the exported model instead of the adapter."""
-    expert_alpha: float | None = Field(None, gt=0)
+    expert_alpha: float | None = Field(default=None, gt=0)
     """`alpha` of the adapters of experts. Default: the value that gives them the scale of the other adapters."""
     use_rslora: bool = False
     """Scale by alpha / sqrt(rank) instead of alpha / rank (rank-stabilized LoRA, arXiv:2312.03732)."""
@@ -263,9 +263,9 @@ class LoraConfig(BaseConfig):
 class LisaConfig(BaseConfig):
     """Layerwise importance sampling (arXiv:2403.17919), with any optimizer. Used if `training.method` is `lisa`."""
 
-    num_active_layers: int = Field(2, ge=1)
+    num_active_layers: int = Field(default=2, ge=1)
     """Number of decoder blocks that are trained at a time."""
-    interval_steps: int = Field(20, ge=1)
+    interval_steps: int = Field(default=20, ge=1)
     """Optimizer steps after which new blocks are selected."""
 
 
@@ -275,7 +275,7 @@ class FsdpConfig(BaseConfig):
     reshard_after_forward: bool = True
     """Release the gathered weights of a block after its forward pass, and gather them again for the backward pass. If
     false, they stay in memory: less communication, more memory (ZeRO-2)."""
-    shard_size: int | None = Field(None, ge=2)
+    shard_size: int | None = Field(default=None, ge=2)
     """Number of ranks that shard one copy of the model (HSDP), such as the GPUs of a node. Only gradients are exchanged
     between these groups, once per step. Must divide `cluster.num_workers`. Default: all ranks."""
     cpu_offload: bool = False
@@ -286,7 +286,7 @@ class FsdpConfig(BaseConfig):
 class DeepspeedConfig(BaseConfig):
     """ZeRO (arXiv:1910.02054), implemented by DeepSpeed. Used if `training.strategy` is `deepspeed`."""
 
-    stage: int = Field(3, ge=0, le=3)
+    stage: int = Field(default=3, ge=0, le=3)
     """What is sharded among the ranks: 0 nothing (the same as `ddp`), 1 optimizer state, 2 also gradients, 3 also
     weights."""
     offload_optimizer: bool = False
@@ -317,7 +317,7 @@ class CheckpointConfig(BaseConfig):
     """Checkpoints per epoch, in place of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between checkpoints, in place of `interval_steps`."""
-    keep_last: int = Field(2, ge=1)
+    keep_last: int = Field(default=2, ge=1)
     """Number of newest checkpoints to keep."""
     keep_best: bool = True
     """Also keep the best checkpoint, see `metric`."""

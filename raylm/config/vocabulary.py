@@ -28,7 +28,7 @@ class VocabularyConfig(BaseConfig):
     """Datasets from which new tokens are learned, in the form of `data.train`."""
     size: Annotated[int, Field(ge=1)] | None = None
     """Number of tokens to learn from `corpus`."""
-    min_frequency: int = Field(5, ge=1)
+    min_frequency: int = Field(default=5, ge=1)
     """Minimum number of tokens that a learned token must save in `corpus`."""
     tokens: tuple[str, ...] = ()
     """Strings that become one token each, wherever they occur."""

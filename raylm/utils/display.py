@@ -40,11 +40,21 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
     def call(*arguments: Arguments.args, **options: Arguments.kwargs) -> ResultT:
         logger = logging.getLogger("raylm")
         if not logger.hasHandlers():
-            logger.addHandler(_DefaultHandler())
+            handler = _DefaultHandler()
+            handler.setFormatter(make_log_formatter())
+            logger.addHandler(handler)
             logger.setLevel(logger.level or logging.INFO)
         return function(*arguments, **options)
 
     return call
+
+
+def make_log_formatter() -> logging.Formatter:
+    """Returns the format of raylm's log. Lines have a time and a level unless someone watches them, as in a
+    terminal."""
+    if sys.stderr.isatty() or is_notebook():
+        return logging.Formatter("%(message)s")
+    return logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S")
 
 
 class _DefaultHandler(logging.Handler):

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from raylm.runs.metrics import read_events
@@ -36,17 +35,12 @@ class LabeledCluster:
 
     def list_started_actors(self, *arguments: str) -> list[dict[str, Any]]:
         """Runs a command. Returns Ray's records of its actors, each with the label `size` of its node."""
-        earlier = {actor["actor_id"] for actor in self.query("actors")}
+        earlier = {actor["actor_id"] for actor in self.head.query("actors")}
         done = self.run(*arguments)
         assert done.returncode == 0, done.stderr[-3000:]
-        sizes = {node["node_id"]: node["labels"]["size"] for node in self.query("nodes")}
-        actors = [actor for actor in self.query("actors") if actor["actor_id"] not in earlier]
+        sizes = {node["node_id"]: node["labels"]["size"] for node in self.head.query("nodes")}
+        actors = [actor for actor in self.head.query("actors") if actor["actor_id"] not in earlier]
         return [{**actor, "size": sizes.get(actor["node_id"])} for actor in actors]
-
-    def query(self, kind: str) -> list[dict[str, Any]]:
-        headers = {"authorization": f"Bearer {self.head.environment['RAY_AUTH_TOKEN']}"}
-        url = f"{self.head.dashboard_url}/api/v0/{kind}?detail=true&limit=1000"
-        return list(httpx.get(url, headers=headers, trust_env=False, timeout=60).json()["data"]["result"]["result"])
 
 
 def select(actors: list[dict[str, Any]], class_name: str) -> list[dict[str, Any]]:
@@ -68,7 +62,7 @@ def cluster() -> Iterator[LabeledCluster]:
         worker_node(head, num_cpus=2, labels={"size": "small"}, resources={"disk": 1, "accelerator_type:L4": 1}),
     ):
         labeled = LabeledCluster(head)
-        wait_until(lambda: len(labeled.query("nodes")) == 2, "both nodes have joined")
+        wait_until(lambda: len(head.query("nodes")) == 2, "both nodes have joined")
         yield labeled
 
 

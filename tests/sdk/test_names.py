@@ -47,6 +47,12 @@ def test_all_configurations_and_results_are_exported() -> None:
     assert (sections | result_names) - set(NAMES) == {"AbstractContextManager", "ModuleType"}
 
 
+def test_defaults_have_their_keyword() -> None:
+    """Type checkers take a setting with `Field(1)` for a required one."""
+    for file in (ROOT / "raylm/config").glob("*.py"):
+        assert not re.search(r"\bField\((?!\s*\w+=)", file.read_text()), file
+
+
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_a_function_documents_arguments_result_errors_and_an_example(name: str) -> None:
     function = getattr(raylm, name)

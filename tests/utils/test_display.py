@@ -1,3 +1,4 @@
+import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -26,16 +27,16 @@ CONFIGURE = "logging.basicConfig(format='own: %(message)s')"
 @pytest.mark.parametrize(
     ("before", "between", "expected"),
     [
-        ("", "", ["first began", "first warns", "second began", "second warns"]),
-        ("logging.getLogger('raylm').setLevel('WARNING')", "", ["first warns", "second warns"]),
+        ("", "", ["INFO first began", "WARNING first warns", "INFO second began", "WARNING second warns"]),
+        ("logging.getLogger('raylm').setLevel('WARNING')", "", ["WARNING first warns", "WARNING second warns"]),
         (CONFIGURE, "", ["own: first warns", "own: second warns"]),
-        ("", CONFIGURE, ["first began", "first warns", "own: second began", "own: second warns"]),
+        ("", CONFIGURE, ["INFO first began", "WARNING first warns", "own: second began", "own: second warns"]),
     ],
 )
 def test_the_log_is_printed_once_unless_the_program_decides(before: str, between: str, expected: list[str]) -> None:
     program = PROGRAM.format(before=before, between=between)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stderr.splitlines() == expected
+    assert re.sub(r"[-\d]{10} [:\d]{8} ", "", done.stderr).splitlines() == expected
 
 
 def test_a_result_has_a_line_for_each_field() -> None:

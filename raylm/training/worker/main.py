@@ -17,7 +17,7 @@ from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
-from raylm.objectives.module import LossModule
+from raylm.objectives.module import LossModule, get_attention
 from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
@@ -149,12 +149,14 @@ def run_worker(
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
     write_host(job.run.path)
+    loss_scaling = config.strategy != "deepspeed"
+    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
+    start_step = read_meta(job.start_from).step if job.start_from else 0
+    log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
     if events:
         events.write("loading the model")
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     convert_models(config, device, world_size)
-    loss_scaling = config.strategy != "deepspeed"
-    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     share = share or NodeShare()
     config = resolve_checkpointing(config, device, precision, share, rank=rank, world_size=world_size)
     job = replace(job, config=config)
@@ -180,11 +182,9 @@ def run_worker(
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
-    start_step = read_meta(job.start_from).step if job.start_from else 0
     scaler = LossScaler() if precision == "fp16" else None
     run = Run(job, strategy, precision, scaler, start_step)
     run.events_file = events
-    log_overview(run)
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
         steps = group_into_steps(
@@ -237,3 +237,4 @@ def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter)
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
     events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+    logger.info("the model uses the attention implementation %s", get_attention(module.model).removeprefix("raylm_"))

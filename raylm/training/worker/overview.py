@@ -1,39 +1,41 @@
-"""The block in the log that says what a run does. Only the workers know its devices, precision and attention."""
+"""The block in the log that says what a run does. Only the workers know its devices and precision."""
 
 import logging
 from collections import Counter
 
 import torch
+import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
-from raylm.objectives.module import get_attention
 from raylm.runs.progress import OPEN_END
-from raylm.training.callbacks.base import Run
+from raylm.training.job import WorkerJob
 from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import align_columns, format_count
 
 logger = logging.getLogger(__name__)
 
 
-def log_overview(run: Run) -> None:
+def log_overview(
+    job: WorkerJob, device: torch.device, precision: str, *, start_step: int, rank: int, world_size: int
+) -> None:
     """Logs the block on rank 0, from which the driver gets it (runs/worker_log.py). All ranks must call it."""
-    config = run.config
-    strategy = run.strategy
-    devices = Counter(strategy.gather(_name_device(strategy.device)))
-    if strategy.rank:
+    device_names = [_name_device(device)] * world_size
+    if world_size > 1:
+        dist.all_gather_object(device_names, device_names[0])
+    if rank:
         return
+    config = job.config
     facts = {
         "model": format_path(config.model.path),
         "method": f"{_describe_method(config)}, objective {config.objective.name}",
         "strategy": _describe_strategy(config),
-        "workers": ", ".join(f"{count} on {name}" for name, count in devices.items()),
-        "precision": run.precision,
-        "attention": get_attention(strategy.module.model).removeprefix("raylm_"),
-        "steps": _describe_steps(run),
-        "run directory": format_path(run.job.run.uri or str(run.job.run.path)),
+        "workers": ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items()),
+        "precision": precision,
+        "steps": _describe_steps(job.num_steps, start_step),
+        "run directory": format_path(job.run.uri or str(job.run.path)),
     }
     lines = align_columns([[f"  {name}", value] for name, value in facts.items()])
-    logger.info("the workers have loaded the model:\n%s", "\n".join(lines))
+    logger.info("the workers have started:\n%s", "\n".join(lines))
 
 
 def _name_device(device: torch.device) -> str:
@@ -57,6 +59,6 @@ def _describe_strategy(config: TrainConfig) -> str:
     return config.strategy
 
 
-def _describe_steps(run: Run) -> str:
-    total = str(run.job.num_steps) if run.job.num_steps < OPEN_END else "as many as the session takes"
-    return f"{total}, continuing after step {run.step}" if run.step else total
+def _describe_steps(num_steps: int, start_step: int) -> str:
+    total = str(num_steps) if num_steps < OPEN_END else "as many as the session takes"
+    return f"{total}, continuing after step {start_step}" if start_step else total
