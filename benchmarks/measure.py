@@ -35,8 +35,7 @@ RUNS = {
     "distillation": "--tasks sums --methods untrained,online_distill,sft --seconds 180",
     "lisa_memory": "--intervals 30 --interval-steps 1 --tokens 256",
     "expert_layer": "",
-    "expert_adapters": "DATA/gsm8k_train_alpaca_format.json attention,2/4,2/32,16/32 "
-    "attention,2/4,2/32,16/32 --cpus 1",
+    "expert_adapters": "DATA/gsm8k_train_alpaca_format.json attention,2/4,2/32,16/32 attention,2/4,2/32,16/32 --cpus 1",
     "optimizer_step": "--rounds 2",
     "long_context": "--times 2 --types none,ntk",
     "sequence_parallel": "",
