@@ -219,7 +219,8 @@ class ServeConfig(ServeArgs):
 
     @model_validator(mode="after")
     def check_root_path(self) -> Self:
-        if self.route_prefix != "/" and any(model.engine.get("root_path") for model in (self, *self.models)):
+        engines = [self.engine, *(model.engine for model in self.models)]
+        if self.route_prefix != "/" and any(engine.get("root_path") for engine in engines):
             raise ValueError("route_prefix excludes engine.root_path. Remove one of them")
         return self
 
