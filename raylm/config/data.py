@@ -10,7 +10,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT, convert_path
 
 LAZY_TYPES = ("ray.data.Dataset", "datasets.IterableDataset")
 """Classes of objects whose rows are computed when they are read."""
@@ -27,12 +27,12 @@ _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*
 
 def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
     """Accepts a single item in place of a list."""
-    return [value] if isinstance(value, str | dict) else value
+    return [value] if isinstance(value, str | dict) or callable(value) else value
 
 
-def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, str]:
-    """Accepts a path in place of a section."""
-    return {"path": value} if isinstance(value, str) else value
+def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
+    """Accepts a path, or the function of a reward, in place of a section."""
+    return {"path": value} if isinstance(value, str) or callable(value) else value
 
 
 class SourceConfig(BaseConfig):
@@ -46,7 +46,7 @@ class SourceConfig(BaseConfig):
     columns: dict[str, str | tuple[str, ...]] = {}
     """Maps keys of the format to keys in the data, such as {question: problem, answer: solution}. The columns in a list
     are joined, and can be missing in a row: {question: [context, problem]}."""
-    weight: float = Field(1.0, gt=0, le=1000)
+    weight: float = Field(default=1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
     next epoch."""
     template: str | None = None
@@ -111,7 +111,7 @@ def is_data_object(value: object) -> bool:
 
 def _is_source(mapping: Mapping[str, object]) -> bool:
     """Returns whether a mapping has the settings of a dataset, perhaps with mistakes, and is not a row."""
-    path = mapping.get("path")
+    path = convert_path(mapping.get("path"))
     if is_data_object(path) or (isinstance(path, str) and (_DATASET_PATH.search(path) or os.path.isdir(path))):
         return True
     return all(get_close_matches(str(key), EvalSourceConfig.model_fields, cutoff=0.75) for key in mapping)
@@ -120,7 +120,7 @@ def _is_source(mapping: Mapping[str, object]) -> bool:
 def _refuse_objects(value: ValueT) -> ValueT:
     """Raises ValueError for an object among datasets. pydantic would take the columns of a data frame for paths."""
     sources = value if isinstance(value, list | tuple) else [value]
-    paths = [source.get("path") for source in sources if isinstance(source, Mapping)]
+    paths = [convert_path(source.get("path")) for source in sources if isinstance(source, Mapping)]
     has_paths = any(isinstance(path, str) for path in paths)  # then, other keys are mistakes
     for candidate in (*sources, *paths) if has_paths else (value, *sources, *paths):
         if is_data_object(candidate):
@@ -170,7 +170,7 @@ class DataConfig(BaseConfig):
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
     """Tokens that carry loss: those of every assistant turn, of the last one, or all. Plain text always carries loss on
     every token."""
-    max_seq_len: int = Field(1024, ge=8)
+    max_seq_len: int = Field(default=1024, ge=8)
     """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
     truncation: Literal["drop", "keep_start", "keep_end", "split"] = "drop"
     """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
@@ -184,20 +184,20 @@ class DataConfig(BaseConfig):
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
     allow_special_tokens: bool = False
     """Turn the names of control tokens in messages into control tokens. If false, they stay text."""
-    max_rows: int | None = Field(None, ge=1)
+    max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to read from each dataset: the first ones in the order of its files."""
-    sample: float = Field(1.0, gt=0, le=1)
+    sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `run.seed`."""
     on_bad_row: Literal["error", "quarantine"] = "error"
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""
-    max_bad_ratio: float = Field(0.2, ge=0, le=1)
+    max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
     """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
-    window_bytes: int = Field(128 * 2**20, ge=256)
+    window_bytes: int = Field(default=128 * 2**20, ge=256)
     """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
     in several windows, each with an equal part of every dataset. The memory of a run depends on this size, and not on
     that of the data."""
-    piece_bytes: int = Field(2 * 2**20, ge=256)
+    piece_bytes: int = Field(default=2 * 2**20, ge=256)
     """Bytes of text that one task tokenizes, and that one file of the cache covers."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
     """Keep tokenized rows for later epochs and runs: in ~/.cache/raylm/data on the node of the driver (true), in the

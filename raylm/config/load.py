@@ -1,6 +1,7 @@
 """Loads YAML files, dotted overrides and SDK mappings into configuration sections."""
 
 import difflib
+import os
 import re
 import typing
 from collections.abc import Mapping, Sequence
@@ -11,7 +12,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, flatten
+from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, convert_path, flatten, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import (
     FORMER_NAMES,
@@ -24,6 +25,7 @@ from raylm.config.migration import (
     refuse_other_tool,
 )
 from raylm.errors import ConfigError
+from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
@@ -43,8 +45,8 @@ def load_config(
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
     tree: dict[str, Any] = {}
-    if isinstance(source, str | Path):
-        where = str(source)
+    if isinstance(source, str | os.PathLike):
+        where = os.fspath(source)
         _merge(tree, read_yaml(Path(source)), config_class)
         _refuse_older_run(Path(source), tree)
     else:
@@ -77,8 +79,8 @@ def has_former_settings(tree: Mapping[str, Any]) -> bool:
 
 def dump_yaml(config: BaseConfig) -> str:
     """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in URLs are
-    hidden."""
-    return to_yaml(hide_secrets(config.model_dump(mode="json")))
+    hidden, and paths in the temporary folder of a Ray job are relative."""
+    return to_yaml(make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))))
 
 
 def to_yaml(tree: Mapping[str, Any]) -> str:
@@ -191,7 +193,7 @@ def _merge(
         name, dot, inner_key = str(key).partition(".")
         section_class = find_section(config_class, name) if config_class else None
         if not dot and not (section_class and isinstance(value, Mapping | BaseModel)):
-            tree[name] = value
+            tree[name] = map_values(value, convert_path)  # DeepSpeed's JSON is read before the validation
             continue
         inner = tree.get(name)
         if dot and inner is not None and not isinstance(inner, Mapping):

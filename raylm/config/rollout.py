@@ -2,14 +2,16 @@
 
 import os
 import shlex
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import ACCEPT_OBJECT, CodeLocation, Location
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
+from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
+from raylm.utils.placement import Demand
 
 _RESERVED_ENGINE_ARGS = {
     "model": "model.path",
@@ -22,14 +24,15 @@ _RESERVED_ENGINE_ARGS = {
 """Arguments of vLLM that `rollout.engine` cannot have -> what to set instead."""
 
 
-class RewardConfig(BaseConfig):
-    """A source of rewards."""
+class RewardConfig(ActorPlacementConfig):
+    """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
-    path: Location = Field(min_length=1)
-    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder."""
+    path: CodeLocation = Field(min_length=1)
+    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder. In
+    Python, also the function itself."""
     weight: float = 1.0
     """Factor of its rewards in the sum over all sources."""
-    num_gpus: float = Field(0.0, ge=0)
+    num_gpus: float = Field(default=0.0, ge=0)
     """GPUs for a reward model, such as 0.5. 0: it runs on CPUs."""
     revision: str | None = None
     """Branch, tag or commit of a reward model on the hub."""
@@ -41,6 +44,16 @@ class RewardConfig(BaseConfig):
         """Whether the source is a function, not a reward model."""
         return ":" in self.path and "://" not in self.path
 
+    @property
+    def reserved_gpus(self) -> float:
+        """GPUs of its process. A function has none."""
+        return 0.0 if self.is_function else self.num_gpus
+
+    def make_demand(self, where: str) -> Demand:
+        """Returns what its process needs of the cluster. where: the setting that lists it."""
+        remedy = f"Lower num_gpus of {self.path}, or select other nodes."
+        return Demand("reward source", 1, {"GPU": self.reserved_gpus}, self.placement, where, remedy)
+
 
 RewardSources = Annotated[
     tuple[Annotated[RewardConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
@@ -51,53 +64,55 @@ def _is_file(path: str) -> bool:
     return os.path.isfile(os.path.expanduser(path))
 
 
-class RolloutConfig(BaseConfig):
+class RolloutConfig(ActorPlacementConfig):
     """Rollouts that the model generates during online training (RLHF, RL with verifiable rewards), and their rewards
     (docs/online-training.md). With other objectives, only completions for `data.eval` are generated: their mean reward
     is `eval/reward` (docs/evaluation.md). There is no `top_p`, `top_k` or `min_p`, because training needs the
-    probabilities of the full distribution."""
+    probabilities of the full distribution. The placement options are for the engines, which by default run on the same
+    nodes as the workers."""
 
     rewards: RewardSources = ()
     """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
     `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
-    num_generations: int = Field(8, ge=1)
+    num_generations: int = Field(default=8, ge=1)
     """Number of rollouts for each prompt (the group size). Only `online_distill` works with one."""
-    max_tokens: int = Field(256, ge=1)
+    max_tokens: int = Field(default=256, ge=1)
     """Maximum length of a completion in tokens. Prompts longer than `data.max_seq_len` minus this number are
     rejected."""
-    temperature: float = Field(1.0, gt=0)
+    temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
-    environment: Location | tuple[Location, ...] | None = None
+    environment: CodeLocation | tuple[CodeLocation, ...] | None = None
     """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, a list of functions that
-    the model can call, or the URL of an OpenEnv server (`ws://…`)."""
+    the model can call, or the URL of an OpenEnv server (`ws://…`). In Python, also the class or the functions
+    themselves."""
     action_field: str | None = None
     """With an OpenEnv server: the field of an action that gets the completion. By default, the server's schema
     decides."""
-    agent: str | None = None
+    agent: Annotated[str, ACCEPT_OBJECT] | None = None
     """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
-    the URL in OPENAI_BASE_URL."""
-    max_turns: int = Field(8, ge=1)
+    the URL in OPENAI_BASE_URL. In Python, also the function itself."""
+    max_turns: int = Field(default=8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
-    tool_timeout_s: float = Field(60.0, gt=0)
+    tool_timeout_s: float = Field(default=60.0, gt=0)
     """With `environment`: maximum time of a call of a tool. The model gets the error as its result. It also limits
     the cleanup after a rollout, with `agent` too."""
-    timeout_s: float = Field(600.0, gt=0)
+    timeout_s: float = Field(default=600.0, gt=0)
     """Maximum time of a rollout with `environment` or `agent`. Later ones have no reward. It must be below
     `cluster.stuck_timeout_s`."""
-    steps_per_generation: int = Field(1, ge=1)
+    steps_per_generation: int = Field(default=1, ge=1)
     """Number of optimizer steps whose rollouts are generated together, as one generation batch. More steps need fewer
     updates of the engines' weights, but train on older rollouts. Only the policy gradients correct for this."""
-    max_staleness: int = Field(0, ge=0)
+    max_staleness: int = Field(default=0, ge=0)
     """Number of generation batches that are generated ahead, while earlier ones are trained on. The rollouts are then
     off-policy by this number of batches, which only the policy gradients correct. Saves time if engines and workers
     have their own GPUs."""
-    num_engines: int = Field(1, ge=1)
+    num_engines: int = Field(default=1, ge=1)
     """Number of vLLM engines."""
     engine: dict[str, Any] = {}
     """Further arguments of the engines, under vLLM's names, such as {tensor_parallel_size: 2}."""
-    reward_timeout_s: float = Field(60.0, gt=0)
+    reward_timeout_s: float = Field(default=60.0, gt=0)
     """Maximum time of a call of a reward function, which scores the rollouts of one prompt."""
-    max_unscored_ratio: float = Field(0.1, ge=0, le=1)
+    max_unscored_ratio: float = Field(default=0.1, ge=0, le=1)
     """Maximum fraction of rollouts without a reward, for example because a function failed, as the mean of 8 generation
     batches or evaluations. The run stops above it, or if no rollout of a generation batch has a reward, but not because
     of a single call. 0: it stops at the first such rollout. 1: it never stops."""
@@ -143,6 +158,12 @@ class RolloutConfig(BaseConfig):
         if not paths or self.is_command or self.is_remote:
             return ()
         return (paths,) if isinstance(paths, str) else paths
+
+    def inherit_nodes(self, parent: NodeSelectionConfig) -> Self:
+        """Returns a copy in which the engines and each reward source select the nodes of the parent, unless they select
+        their own."""
+        rewards = tuple(source.inherit_nodes(parent) for source in self.rewards)
+        return super().inherit_nodes(parent).model_copy(update={"rewards": rewards})
 
     @field_validator("agent")
     @classmethod

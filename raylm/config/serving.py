@@ -3,16 +3,18 @@
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import ACCEPT_OBJECT, BaseConfig, Location, ValueT
 from raylm.config.data import wrap_in_list
-from raylm.config.limits import LimitsConfig
 from raylm.config.load import Overrides, load_config
+from raylm.config.placement import ActorPlacementConfig
 from raylm.config.speculative import SpeculationConfig
+from raylm.utils.placement import Placement, PlacementStrategy
 
 DEFAULT_APP_NAME = "raylm"
 _APP_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
@@ -32,7 +34,50 @@ AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
-class ModelArgs(BaseConfig):
+class LimitsConfig(BaseConfig):
+    """Limits for requests that reach the engine (POST). Routes such as /v1/models and /metrics are not limited."""
+
+    max_concurrent: Count | None = None
+    """Maximum number of requests in the engine. Default: no limit, and the engine queues them."""
+    max_queue: Annotated[int, Field(ge=0)] | None = None
+    """Maximum number of requests that wait because of `max_concurrent`; further ones get status 429. Default:
+    `max_concurrent`."""
+    request_timeout_s: Annotated[float, Field(gt=0)] | None = None
+    """Maximum time in seconds from the arrival of a request to the end of its response, including the queue. After it,
+    the client gets status 504, or an error event if the response is a stream that has begun."""
+    max_request_mib: float = Field(default=16.0, gt=0)
+    """Maximum size of a request body in MiB; a larger one gets status 413."""
+    requests_per_minute: Count | None = None
+    """Maximum number of requests per minute for API keys without their own limit; further ones get status 429."""
+    tokens_per_minute: Count | None = None
+    """Maximum number of prompt and generated tokens per minute for API keys without their own limit; further requests
+    get status 429."""
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def read_none(cls, value: ValueT) -> ValueT | None:
+        return None if value == "none" else value
+
+    @model_validator(mode="after")
+    def check_queue(self) -> Self:
+        if self.max_queue is not None and self.max_concurrent is None:
+            raise ValueError("max_queue needs max_concurrent. Set both")
+        return self
+
+    @property
+    def max_waiting(self) -> int:
+        """Number of requests that may wait; 0 if `max_concurrent` is not set."""
+        if self.max_queue is not None:
+            return self.max_queue
+        return self.max_concurrent or 0
+
+    @property
+    def max_request_bytes(self) -> int:
+        """`max_request_mib` in bytes."""
+        return int(self.max_request_mib * 2**20)
+
+
+class ModelArgs(ActorPlacementConfig):
     """One model of the application: its name, engine and replicas."""
 
     model: Location = ""
@@ -49,24 +94,28 @@ class ModelArgs(BaseConfig):
     verify: bool = True
     """Whether a replica compares its engine with the `verify.json` of the model and of each adapter, and refuses other
     weights."""
-    kv_cache_gib: float = Field(1.0, gt=0)
+    kv_cache_gib: float = Field(default=1.0, gt=0)
     """Size of the KV cache of a replica in GiB, on machines without GPU. On a GPU, set
     `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
     """Number of engines. `[min, max]` scales with the number of ongoing requests; with min 0, an idle model has no
     replica."""
-    target_ongoing_requests: float = Field(16, gt=0)
+    target_ongoing_requests: float = Field(default=16, gt=0)
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
-    downscale_delay_s: float = Field(600, ge=0)
+    downscale_delay_s: float = Field(default=600, ge=0)
     """Time in seconds with less load before a replica is removed when `num_replicas` is `[min, max]`."""
-    graceful_shutdown_timeout_s: float = Field(30, ge=0)
+    graceful_shutdown_timeout_s: float = Field(default=30, ge=0)
     """Time in seconds that a replica has to finish its requests before it is stopped or replaced."""
-    num_cpus: int = Field(1, ge=1)
+    num_cpus: int = Field(default=1, ge=1)
     """CPUs per replica. Without GPU and with several replicas, also the number of compute threads of the engine."""
     num_gpus: float | Literal["auto"] = "auto"
     """GPUs per replica, on one node unless `engine.distributed_executor_backend` is `ray`. `auto`: one for each rank of
-    the engine (`engine.tensor_parallel_size`, …) if the cluster has GPUs, else 0."""
-    tool_call_parser: str = Field("auto", min_length=1)
+    the engine (`engine.tensor_parallel_size`, …) if the matching nodes have GPUs or `accelerator_type` is set, else
+    0."""
+    placement_group_strategy: PlacementStrategy | None = None
+    """With `engine.distributed_executor_backend=ray`: how Ray distributes the ranks of a replica over nodes, as
+    `cluster.placement_strategy` of a training."""
+    tool_call_parser: str = Field(default="auto", min_length=1)
     """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
     template if that is unambiguous (docs/serving.md)."""
     speculation: SpeculationConfig | None = None
@@ -76,16 +125,16 @@ class ModelArgs(BaseConfig):
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
-    max_loras: int = Field(8, ge=1)
+    max_loras: int = Field(default=8, ge=1)
     """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
     record: AbsoluteLocation | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""
-    record_filter: AbsoluteLocation | None = None
+    record_filter: Annotated[AbsoluteLocation, ACCEPT_OBJECT] | None = None
     """Your own function, as `file.py:name`. It gets a copy of each record before it is written, and returns it with
-    other values, or None to drop it."""
+    other values, or None to drop it. In Python, also the function itself."""
     share_prefix_cache: bool = False
     """Let all API keys use one prefix cache. This saves time if they send the same system prompt, but a key can then
     test whether another has sent a text."""
@@ -110,6 +159,11 @@ class ModelArgs(BaseConfig):
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"num_replicas=[{self.min_replicas}, {self.max_replicas}] must be [min, max]")
         return self
+
+    @property
+    def placement(self) -> Placement:
+        """Placement of each replica."""
+        return replace(super().placement, strategy=self.placement_group_strategy or "PACK")
 
     @property
     def is_autoscaled(self) -> bool:
@@ -182,9 +236,9 @@ class ServeConfig(ServeArgs):
     cluster. `raylm deploy` upgrades the one with this name."""
     route_prefix: str = "/"
     """Path below which the application responds, such as `/support`. OpenAI clients then use `/support/v1`."""
-    host: str = Field("127.0.0.1", min_length=1)
+    host: str = Field(default="127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""
-    port: int = Field(8000, ge=1, le=65535)
+    port: int = Field(default=8000, ge=1, le=65535)
     """Port to listen on."""
     proxy: Literal["auto", "haproxy", "python"] = "auto"
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
@@ -196,7 +250,7 @@ class ServeConfig(ServeArgs):
     """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
-    start_timeout_s: float = Field(600.0, gt=0)
+    start_timeout_s: float = Field(default=600.0, gt=0)
     """Maximum time in seconds until the server responds."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
@@ -238,5 +292,5 @@ def load_serve_config(source: str | Path | Mapping[str, Any] | ServeConfig, over
 
     source: a model, or a source that `load_config` accepts. Raises ConfigError.
     """
-    is_model = isinstance(source, (str, Path)) and not str(source).endswith((".yaml", ".yml"))
-    return load_config(ServeConfig, {"model": str(source)} if is_model else source, overrides)
+    is_model = isinstance(source, str | os.PathLike) and not os.fspath(source).endswith((".yaml", ".yml"))
+    return load_config(ServeConfig, {"model": source} if is_model else source, overrides)

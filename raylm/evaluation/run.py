@@ -21,6 +21,7 @@ from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.load import is_current_run_config, load_config
 from raylm.config.objective import ObjectiveConfig
+from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.split import HELD_OUT
@@ -70,6 +71,8 @@ from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
+from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -153,6 +156,7 @@ class _PendingJob:
 
 def check_evaluation(config: EvaluateConfig) -> None:
     """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
+    check_outlasts_job(config.output, "output")
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
         list_files([source], "the setting data")
@@ -164,6 +168,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
+    check_outlasts_job(config.output, "output")
     config = _add_default_data(config)
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])
@@ -353,7 +358,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
         digest = hashlib.sha256(repr(job.rows).encode()).hexdigest()
         fingerprint["input"]["questions"] = digest
     if job.task:
-        fingerprint["settings"] |= job.task.model_dump(mode="json", exclude={"data"}, exclude_defaults=True)
+        ignored: dict[str, Any] = {"data": True, "rewards": {"__all__": ACTOR_PLACEMENT_KEYS}}
+        fingerprint["settings"] |= job.task.model_dump(mode="json", exclude=ignored, exclude_defaults=True)
         if job.task.rewards:
             fingerprint["input"]["a reward function or reward model"] = digest_rewards(job.task.rewards, "all")
     output = str(folder / f"{job.name}.jsonl")
@@ -387,17 +393,19 @@ def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> N
     only the end of a worker releases all memory.
     """
     files = [file for source in config.data for file in list_files([source])]
-    if config.num_replicas == 1 and _runs_on_this_cpu(config):
+    placement = config.placement
+    if config.num_replicas == 1 and not placement.selects_nodes and _runs_on_this_cpu(config):
         scorer = LoglikelihoodScorer(config, files)
         _score_models(pending_jobs, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
         return
     with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
-        use_gpu = ray.cluster_resources().get("GPU", 0) >= config.num_replicas
+        use_gpu = plan_replica_gpus(placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1)
+        nodes = placement.select(list_nodes())
         cpus = 1
-        if not use_gpu:
-            cpus = max(1, int(ray.cluster_resources()["CPU"]) // len(ray.nodes()) // config.num_replicas)
-        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu))(LoglikelihoodScorer)
-        scorers = [replica.remote(config, files) for _ in range(config.num_replicas)]
+        if nodes and not use_gpu:
+            cpus = max(1, int(sum_resource(nodes, "CPU")) // len(nodes) // config.num_replicas)
+        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu), **placement.to_options())(LoglikelihoodScorer)
+        scorers = [replica.remote(config, files, needs_gpu=use_gpu) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:
             _score_models(

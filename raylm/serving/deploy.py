@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from raylm.config.base import attach_objects
 from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
@@ -41,6 +42,7 @@ from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
 from raylm.utils.code_files import find_code_files
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
+from raylm.utils.placement import list_nodes
 from raylm.utils.ray_internals import list_route_prefixes, read_started_cluster_address
 
 logger = logging.getLogger(__name__)
@@ -137,7 +139,8 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
             if len(stored) < 2:
                 problem = f"the application {app_name!r} has no previous version."
                 raise ServingError("rollback", problem, "Deploy the version that you want.")
-            config = stored[-2].load_config({**changes, "app_name": app_name})
+            # A revision has only the name of a filter that is a Python object.
+            config = attach_objects(stored[-2].load_config({**changes, "app_name": app_name}), running)
             plan = _plan_next_version(config, running, list_explicit_overrides(changes))
             _replace_application(plan, current, begin_phase)
             restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))
@@ -265,7 +268,7 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
 
 
 def _check_code_on_nodes(plan: ServePlan) -> None:
-    """Raises ServingError if a node has another version of the files of a `record_filter`.
+    """Raises ServingError if a node of its replicas has another version of the files of a `record_filter`.
 
     Replicas read those of their node, so they would run other code than the plan's. A missing file is reported by the
     replica that needs it.
@@ -275,7 +278,9 @@ def _check_code_on_nodes(plan: ServePlan) -> None:
     if not paths:
         return
     expected = _fingerprint_files(paths)
-    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes()}
+    nodes = list_nodes()
+    used = {node.id for model in plan.models if model.args.record_filter for node in model.args.placement.select(nodes)}
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes() if node["NodeID"] in used}
     for node, fingerprints in call_on_nodes(addresses, _fingerprint_files, paths).items():
         for path, fingerprint in fingerprints.items():
             if fingerprint != expected[path]:

@@ -29,7 +29,7 @@ from raylm.serving.status import (
     submit_application,
     wait_for_application,
 )
-from raylm.utils.cluster import connect_to_ray, is_local
+from raylm.utils.cluster import connect_to_ray, describe_connecting, is_local
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 
@@ -100,7 +100,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         check_port(config.host, config.port)
         early_plan = plan_server(config)
     startup = ExitStack()
-    begin_phase = startup.enter_context(show_phases("starting Ray"))
+    begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
         startup,  # ends the progress if Ray does not start
         clean_up_processes(has_own_ray=has_own_ray) as children,

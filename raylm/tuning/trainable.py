@@ -9,17 +9,17 @@ when the next trial starts.
 """
 
 import math
-import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from ray.tune import Trainable
 
+from raylm.config.base import attach_objects
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
@@ -47,7 +47,9 @@ class RunningTrial:
         self._context = ExitStack()
         prepared = data.get(compute_data_key(self._config))
         # If another process still trains this trial, its driver was killed, and it will end soon.
-        start = start_run(plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S)
+        start = start_run(
+            plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S, is_trial=True
+        )
         self._started = self._context.enter_context(start)
         self._run = self._started.job.run
         self._num_steps = self._started.job.num_steps
@@ -100,7 +102,6 @@ class RunningTrial:
             raise TrainingError(str(self._run.path), f"the training did not stop within {STOP_TIMEOUT_S:g} s.")
 
     def _train(self) -> None:
-        os.environ.setdefault("RAY_TRAIN_HEALTH_CHECK_INTERVAL_S", "0.5")  # trials can be short
         try:
             write_end_event(self._run, run_workers(self._started))
         except BaseException as error:  # wait_for_report raises it
@@ -112,13 +113,18 @@ class RunningTrial:
 class SweepTrial(Trainable):
     """Each step returns one report of the training. The first step starts it."""
 
-    def setup(self, config: dict[str, TrialPlan], data: Mapping[str, PreparedData] | None = None) -> None:
-        """Stores the plan, `config["trial"]`, and the prepared datasets by `compute_data_key`."""
+    def setup(
+        self, config: dict[str, TrialPlan], data: Mapping[str, PreparedData] | None = None, objects: Sequence[str] = ()
+    ) -> None:
+        """Stores the plan, `config["trial"]`, the prepared datasets by `compute_data_key`, and the ObjectNames of the
+        sweep."""
+        self._objects = objects
         self._data = data or {}
         self._reset(config["trial"])
 
     def _reset(self, plan: TrialPlan) -> None:
-        self._plan = plan
+        resolved = replace(plan.resolved, config=attach_objects(plan.resolved.config, self._objects))
+        self._plan = replace(plan, resolved=resolved)
         self._running: RunningTrial | None = None
         self._last_result: dict[str, float] = {"progress": 0.0, "value": math.nan}
 

@@ -11,9 +11,10 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten_settings, read_scalars
+from raylm.config.base import attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
 from raylm.config.migration import refuse_other_tool
+from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
@@ -131,6 +132,7 @@ class TrialConfigs:
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""
+        settings = attach_objects(dict(settings), self.config)  # the journal has only their names
         merged = self.merge(settings)
         resources = self.config.resources
         interval = self.get_report_interval(merged)
@@ -167,6 +169,8 @@ class TrialConfigs:
             managed["checkpoint.interval_minutes"] = None
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
+        placement = resources.model_dump(include=WORKER_PLACEMENT_KEYS, exclude_defaults=True)
+        managed |= {f"cluster.{name}": value for name, value in placement.items()}
         if resources.gpus_per_worker is not None:
             managed["cluster.use_gpu"] = resources.gpus_per_worker > 0
         try:

@@ -17,7 +17,7 @@ from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_checked
-from raylm.objectives.module import LossModule
+from raylm.objectives.module import LossModule, get_attention
 from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
@@ -34,6 +34,7 @@ from raylm.training.callbacks.evaluation import Evaluation, evaluate
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
+from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
@@ -43,6 +44,7 @@ from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
 from raylm.training.worker.memory import choose_experts_folder, resolve_checkpointing
+from raylm.training.worker.overview import log_overview
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
@@ -125,6 +127,8 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     yield from (callback.load() for callback in run.job.callbacks)
     if not run.job.replay:
         yield EarlyStopping()  # after all metrics of the step
+    if data.report:
+        yield Reports(data.report)
 
 
 def run_worker(
@@ -145,12 +149,14 @@ def run_worker(
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
     write_host(job.run.path)
+    loss_scaling = config.strategy != "deepspeed"
+    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
+    start_step = read_meta(job.start_from).step if job.start_from else 0
+    log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
     if events:
         events.write("loading the model")
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     convert_models(config, device, world_size)
-    loss_scaling = config.strategy != "deepspeed"
-    precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     share = share or NodeShare()
     config = resolve_checkpointing(config, device, precision, share, rank=rank, world_size=world_size)
     job = replace(job, config=config)
@@ -176,7 +182,6 @@ def run_worker(
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
-    start_step = read_meta(job.start_from).step if job.start_from else 0
     scaler = LossScaler() if precision == "fp16" else None
     run = Run(job, strategy, precision, scaler, start_step)
     run.events_file = events
@@ -195,6 +200,7 @@ def run_worker(
         from raylm.training.worker.session import run_session
 
         run_session(run, callbacks, data.session)
+        _send_last_report(run, callbacks)
         return WorkerResult(run.step, None, None)
     try:
         run_loop(run, steps, callbacks)
@@ -202,6 +208,7 @@ def run_worker(
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
+    _send_last_report(run, callbacks)
     exported_step = None
     if events and run.stopped:
         write_atomically(job.run.stopped, run.stopped)
@@ -217,9 +224,17 @@ def run_worker(
     return WorkerResult(run.step, run.stopped, exported_step)
 
 
+def _send_last_report(run: Run, callbacks: Sequence[Callback]) -> None:
+    """Reports the last checkpoint. `Callback.close` cannot: it also runs after an error, when a rank may be missing."""
+    for callback in callbacks:
+        if isinstance(callback, Reports):
+            callback.send(run)
+
+
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
     total = sum(count_original_elements(module).values())
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
     events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
     logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+    logger.info("the model uses the attention implementation %s", get_attention(module.model).removeprefix("raylm_"))

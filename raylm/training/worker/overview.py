@@ -1,0 +1,64 @@
+"""The block in the log that says what a run does. Only the workers know its devices and precision."""
+
+import logging
+from collections import Counter
+
+import torch
+import torch.distributed as dist
+
+from raylm.config.train import TrainConfig
+from raylm.runs.progress import OPEN_END
+from raylm.training.job import WorkerJob
+from raylm.utils.filesystem import format_path
+from raylm.utils.formatting import align_columns, format_count
+
+logger = logging.getLogger(__name__)
+
+
+def log_overview(
+    job: WorkerJob, device: torch.device, precision: str, *, start_step: int, rank: int, world_size: int
+) -> None:
+    """Logs the block on rank 0, from which the driver gets it (runs/worker_log.py). All ranks must call it."""
+    device_names = [_name_device(device)] * world_size
+    if world_size > 1:
+        dist.all_gather_object(device_names, device_names[0])
+    if rank:
+        return
+    config = job.config
+    facts = {
+        "model": format_path(config.model.path),
+        "method": f"{_describe_method(config)}, objective {config.objective.name}",
+        "strategy": _describe_strategy(config),
+        "workers": ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items()),
+        "precision": precision,
+        "steps": _describe_steps(job.num_steps, start_step),
+        "run directory": format_path(job.run.uri or str(job.run.path)),
+    }
+    lines = align_columns([[f"  {name}", value] for name, value in facts.items()])
+    logger.info("the workers have started:\n%s", "\n".join(lines))
+
+
+def _name_device(device: torch.device) -> str:
+    return torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU"
+
+
+def _describe_method(config: TrainConfig) -> str:
+    method = config.training.method
+    if config.method.adapter:
+        return f"{method} (rank {config.lora_or_default.rank})"
+    if method == "lisa":
+        lisa = config.lisa_or_default
+        layers = format_count(lisa.num_active_layers, "active layer")
+        return f"lisa ({layers} for {format_count(lisa.interval_steps, 'step')} each)"
+    return method
+
+
+def _describe_strategy(config: TrainConfig) -> str:
+    if config.strategy == "deepspeed":
+        return f"deepspeed (ZeRO-{config.deepspeed_or_default.stage})"
+    return config.strategy
+
+
+def _describe_steps(num_steps: int, start_step: int) -> str:
+    total = str(num_steps) if num_steps < OPEN_END else "as many as the session takes"
+    return f"{total}, continuing after step {start_step}" if start_step else total
