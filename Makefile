@@ -58,9 +58,11 @@ $(DEV_STAMP): $(STAMP) requirements/dev.lock
 	@$(call install_file,requirements/dev.lock)
 	@touch $(DEV_STAMP)
 
+# PyTorch looks for ninja in PATH, and would compile one file at a time without it.
 flash-attn: setup
 	@! grep -q '^torch==.*+cpu' $(LOCK) || { echo "flash-attn needs an NVIDIA GPU, but this installation is for CPUs."; exit 1; }
-	$(BIN)/pip install --disable-pip-version-check --no-deps --no-build-isolation \
+	PATH="$(abspath $(BIN)):$$PATH" MAX_JOBS=$${MAX_JOBS:-4} \
+		$(BIN)/pip install --disable-pip-version-check --no-deps --no-build-isolation \
 		$(shell grep -o 'flash-attn==[^"]*' pyproject.toml)
 
 quickstart: setup

@@ -72,7 +72,7 @@ from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
-from raylm.utils.ray_jobs import check_outlasts_job
+from raylm.utils.ray_jobs import warn_about_job_files
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -156,7 +156,6 @@ class _PendingJob:
 
 def check_evaluation(config: EvaluateConfig) -> None:
     """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
-    check_outlasts_job(config.output, "output")
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
         list_files([source], "the setting data")
@@ -168,7 +167,6 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
-    check_outlasts_job(config.output, "output")
     config = _add_default_data(config)
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])
@@ -245,6 +243,7 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
             return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
     if data_config is None or not data_config.eval:
         raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
+    warn_about_job_files(source.path for source in data_config.eval)
     run_settings = {
         "data": data_config.eval,
         **{name: getattr(data_config, name) for name in ("template", "role_map", "system")},

@@ -11,22 +11,19 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     import ray.data
 
 
 def check_output(output: str) -> None:
-    """Raises DataError if the output cannot be written to this path, and RunDirError if it would be deleted with
-    a Ray job."""
+    """Raises DataError if the output cannot be written to this path."""
     if get_scheme(output):
         raise DataError(
             format_path(output),
             "is a remote URI, but the output must be a local path.",
             "Write to a local file, and copy it.",
         )
-    check_outlasts_job(output, "output")
     path = Path(output).expanduser().absolute()
     if not path.name.endswith((".jsonl", ".jsonl.gz")):
         raise DataError(output, "does not end with .jsonl or .jsonl.gz.", "Choose such a name.")

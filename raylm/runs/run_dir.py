@@ -33,7 +33,7 @@ from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.utils.locks import lock_file
-from raylm.utils.ray_jobs import check_outlasts_job, make_job_paths_relative
+from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
@@ -215,7 +215,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    check_outlasts_job(config.run.dir, "run.dir", "Use an absolute path, or set run.storage_path.")
+    check_shared_folder(config.run.dir, "run.dir", "Use an absolute path, or set run.storage_path.")
     return Path.cwd() / path
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.utils.display import shows_log
+from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
@@ -48,6 +49,7 @@ def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides:
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(GenerateConfig, config, overrides)
+    check_outlasts_job(loaded.config.output, "output")
     from raylm.inference.generate import check_generation, run_generation
 
     loaded.check_without_rows(check_generation)
@@ -82,6 +84,7 @@ def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overr
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(ScoreConfig, config, overrides)
+    check_outlasts_job(loaded.config.output, "output")
     from raylm.inference.score import check_scoring, run_scoring
 
     loaded.check_without_rows(check_scoring)
@@ -118,6 +121,7 @@ def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides:
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(EvaluateConfig, config, overrides)
+    check_outlasts_job(loaded.config.output, "output", is_default="output" not in loaded.config.model_fields_set)
     from raylm.evaluation.run import check_evaluation, run_evaluation
 
     loaded.check_without_rows(check_evaluation)
@@ -180,6 +184,7 @@ def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overr
     from raylm.config.load import load_config
 
     resolved = load_config(JudgeConfig, config, overrides)
+    check_outlasts_job(resolved.output, "output", is_default="output" not in resolved.model_fields_set)
     from raylm.evaluation.judge import run_judge
 
     return run_judge(resolved)

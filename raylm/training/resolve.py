@@ -36,7 +36,7 @@ from raylm.training.fingerprint import pin_dates, pin_learning_rate
 from raylm.training.resume import find_origin, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
-from raylm.utils.ray_jobs import check_outlasts_job
+from raylm.utils.ray_jobs import check_shared_folder
 from raylm.utils.urls import has_hidden_argument
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     and of its checkpoints. Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
     storage_uri = resolve_storage_uri(config)
     if config.checkpoint.mirror and not get_scheme(config.checkpoint.mirror):
-        check_outlasts_job(config.checkpoint.mirror, "checkpoint.mirror")
+        check_shared_folder(config.checkpoint.mirror, "checkpoint.mirror")
     mirror = join_url(storage_uri, "checkpoints") if storage_uri else _make_location_absolute(config.checkpoint.mirror)
     sections = {
         "run": config.run.model_copy(update={"dir": str(locate_run_dir(config))}),

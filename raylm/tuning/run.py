@@ -29,7 +29,7 @@ from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
-from raylm.utils.ray_jobs import check_outlasts_job
+from raylm.utils.ray_jobs import check_shared_folder
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
 
 
 def _resolve_sweep_dir(config: SweepConfig) -> Path:
-    check_outlasts_job(config.dir, "dir")
+    check_shared_folder(config.dir, "dir")
     return Path(os.path.abspath(Path(config.dir).expanduser()))
 
 

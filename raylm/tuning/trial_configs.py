@@ -157,6 +157,8 @@ class TrialConfigs:
             "checkpoint.mirror": merged.checkpoint.mirror and join_url(merged.checkpoint.mirror, f"{number:04d}"),
             "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
             "checkpoint.keep_best": True,
+            # A stopped trial saves once more. It must keep the checkpoint before, which may be a report.
+            "checkpoint.keep_last": max(2, merged.checkpoint.keep_last),
             "checkpoint.metric": self.metric,
             "checkpoint.mode": self.config.mode,
             "metrics.run_name": f"{self.sweep_dir.name}-{number:04d}",

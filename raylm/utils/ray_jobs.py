@@ -5,13 +5,16 @@ absolute paths into this folder. Records that outlast the job get paths relative
 next job and in the folder from which the job was submitted.
 """
 
+import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from raylm.errors import RunDirError
+
+logger = logging.getLogger(__name__)
 
 STOP_WAIT_VARIABLE = "RAY_JOB_STOP_WAIT_TIME_S"
 DEFAULT_STOP_WAIT_S = 3
@@ -53,17 +56,35 @@ def make_job_paths_relative(value: Any) -> Any:
     return match["relative"] or "."
 
 
-def check_outlasts_job(
-    output: str | Path, setting: str, remedy: str = "Use an absolute path on shared storage."
-) -> None:
-    """Raises RunDirError if this process is the driver of a job, and Ray would delete an output with the job's working
-    directory. setting: its name in the message."""
-    if not is_ray_job():
+def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = False) -> None:
+    """Raises RunDirError if Ray would delete an output with the working directory of a job.
+
+    setting: its name in the message.
+    is_default: whether the user has not asked for these files, as those of an evaluation. Then it only warns.
+    """
+    path = os.path.abspath(Path(output).expanduser())
+    if not is_in_job_folder(path):
         return
-    path = Path(output).expanduser()
-    if not path.is_absolute():
-        raise RunDirError(setting, f"{output} is a relative path, but a Ray job runs in a temporary folder.", remedy)
-    if is_in_job_folder(path):
-        raise RunDirError(
-            setting, f"{make_job_paths_relative(str(path))} is in the temporary folder of a Ray job.", remedy
-        )
+    error = RunDirError(
+        setting,
+        f"{make_job_paths_relative(path)} is in the temporary folder of a Ray job, which deletes it.",
+        "Use an absolute path on shared storage.",
+    )
+    if not is_default:
+        raise error
+    logger.warning("%s", error)
+
+
+def check_shared_folder(folder: str, setting: str, remedy: str = "Use an absolute path on shared storage.") -> None:
+    """Raises RunDirError if a folder that the workers of a job write to is relative or temporary. Without
+    `--working-dir`, too, the folder of a job is on one node."""
+    if is_ray_job() and not Path(folder).expanduser().is_absolute():
+        raise RunDirError(setting, f"{folder} is a relative path, but a Ray job runs in a temporary folder.", remedy)
+    check_outlasts_job(folder, setting)
+
+
+def warn_about_job_files(paths: Iterable[str]) -> None:
+    """Warns about the relative ones among the paths of a run. Another folder can have other files of these names."""
+    for path in paths:
+        if "://" not in path and not os.path.isabs(path):
+            logger.warning("The run has read %s from the folder of its Ray job. Using %s.", path, os.path.abspath(path))

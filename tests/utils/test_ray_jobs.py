@@ -5,13 +5,14 @@ from pathlib import Path
 
 import pytest
 
+import raylm
 from raylm.cli import main
 from raylm.data.sources.files import fingerprint_file
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.checkpoints.layout import CheckpointMeta, check_fingerprint
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.fingerprint import compute_settings_fingerprint
-from raylm.utils.ray_jobs import check_outlasts_job, make_job_paths_relative
+from raylm.utils.ray_jobs import check_outlasts_job, check_shared_folder, make_job_paths_relative, warn_about_job_files
 from tests.training.support import make_config
 
 PACKAGES = "ray/session_1/runtime_resources/working_dir_files"
@@ -49,12 +50,35 @@ def test_a_file_of_a_job_is_compared_by_all_its_bytes_and_not_by_its_time(tmp_pa
     assert fingerprint(1, b"a") == fingerprint(2, b"a") != fingerprint(3, b"b")
 
 
-def test_only_a_job_refuses_outputs_in_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_outlasts_job("out", "output")
+@pytest.fixture
+def in_job_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tmp_path / PACKAGES / "_ray_pkg_1"
+    folder.mkdir(parents=True)
+    monkeypatch.chdir(folder)
+
+
+def test_a_job_in_another_folder_can_have_relative_outputs_but_no_relative_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    check_shared_folder("runs/a", "run.dir")
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
-    check_outlasts_job("/shared/out", "output")
-    with pytest.raises(RunDirError, match="output: out is in the temporary folder of a Ray job"):
-        check_outlasts_job(f"{FOLDER}/out", "output")
+    check_outlasts_job("out", "output")
+    with pytest.raises(RunDirError, match="runs/a is a relative path"):
+        check_shared_folder("runs/a", "run.dir")
+    with pytest.raises(RunDirError, match="a is in the temporary folder of a Ray job"):
+        check_shared_folder(f"{FOLDER}/a", "run.dir")
+
+
+def test_an_evaluation_in_a_job_needs_no_output(
+    in_job_folder: None, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    result = raylm.evaluate({"model": tiny_model_dir, "data": [{"text": "hello"}], "sample_completions": 0})
+    assert result.results[0].rows == 1
+    assert "output: runs/evals is in the temporary folder of a Ray job" in caplog.text
+
+
+def test_the_files_of_a_job_are_named_before_they_are_used(caplog: pytest.LogCaptureFixture) -> None:
+    warn_about_job_files(["/shared/a.json", "s3://bucket/a.json", "data/eval.json"])
+    (message,) = caplog.messages
+    assert message.endswith(f"Using {Path.cwd()}/data/eval.json.")
 
 
 @pytest.mark.parametrize(
@@ -62,14 +86,14 @@ def test_only_a_job_refuses_outputs_in_its_folder(monkeypatch: pytest.MonkeyPatc
     [
         "generate m hello",
         "score m data=rows.json",
-        "evaluate m data=rows.json",
+        "evaluate m data=rows.json output=evals",
+        "judge old.jsonl new.jsonl model=m output=verdicts.jsonl",
         "adapter merge a --output merged",
         "data convert rows.json rows.jsonl",
     ],
 )
-def test_a_job_refuses_a_relative_output(
-    command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_a_job_refuses_an_output_in_its_folder(
+    command: str, in_job_folder: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     assert main(command.split()) == 2
-    assert "is a relative path, but a Ray job runs in a temporary folder" in capsys.readouterr().err
+    assert "is in the temporary folder of a Ray job" in capsys.readouterr().err

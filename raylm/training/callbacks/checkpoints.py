@@ -45,7 +45,8 @@ class Checkpoints(Callback):
             per_epoch=config.saves_per_epoch,
             minutes=config.interval_minutes,
         )
-        self._has_time_limit = job.is_trial or not config.has_interval
+        # A session deletes no checkpoints, and its newest one should be the one that the user has saved.
+        self._has_time_limit = job.is_trial or not (config.has_interval or self._data.session)
         self._saved_at = time.monotonic()
         self._is_only_for_time = False
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.

@@ -46,6 +46,7 @@ from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
+from raylm.utils.ray_jobs import warn_about_job_files
 from raylm.utils.urls import hide_secrets
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
@@ -222,6 +223,7 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
         data_config = data_config.model_copy(
             update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None}
         )
+    warn_about_job_files(source.path for source in (*data_config.train, *data_config.eval) if source.path != data)
     return data_config
 
 
