@@ -96,6 +96,8 @@ def _deploy(options: Namespace) -> None:
         values = dict(item.split("=", 1) for item in arguments if "=" in item)
         address = values.get("cluster_address")
         app_name = values.get("app_name")
+        if app_name == "":  # such as a variable of a script that is not set
+            raise ConfigError("app_name", "is empty.", "Name the application.")
         settings = [item for item in arguments if not item.startswith("cluster_address=")]
         if options.rollback:
             result = dataclasses.asdict(roll_back(address, settings))

@@ -38,6 +38,7 @@ def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides:
         ConfigError: A setting is unknown or invalid.
         DataError: The data cannot be read, or the output cannot be written.
         ModelError: The model cannot be loaded.
+        ClusterError: The cluster cannot be reached, or has no space for the engines.
         RunDirError: The output belongs to another model, other data or other settings.
 
     Example:
@@ -110,6 +111,7 @@ def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides:
         ConfigError: A setting or task is unknown or invalid.
         DataError: The data cannot be read, or no row can be scored.
         ModelError: A model cannot be loaded.
+        ClusterError: The cluster cannot be reached, or has no space for the models.
         ServingError: A server does not respond.
 
     Example:

@@ -35,6 +35,7 @@ def serve(
     Raises:
         ConfigError: A setting is unknown or invalid.
         ModelError: The model cannot be loaded.
+        ClusterError: The cluster cannot be reached, or has no space for the replicas.
         ServingError: The server cannot start, for example because its port is in use.
 
     Example:

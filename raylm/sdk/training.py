@@ -146,7 +146,7 @@ def sweep(
     Raises:
         ConfigError: A setting of the sweep or of its trials is invalid.
         RunDirError: `dir` cannot be written, or belongs to another sweep.
-        ClusterError: The cluster cannot be reached, or has no room for a trial.
+        ClusterError: The cluster cannot be reached, or has no space for a trial.
 
     Example:
         space = {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
+from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
 from raylm.utils.ray_internals import set_deployment_options
 
@@ -144,7 +145,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         ray_actor_options={
             "num_cpus": args.num_cpus,
             "num_gpus": num_gpus,
-            "runtime_env": {"env_vars": environment},
+            "runtime_env": make_runtime_env(environment),
             **placement.to_options(),
         },
         max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
@@ -153,6 +154,16 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         **_COMMON_OPTIONS,
     )
     return set_deployment_options(deployment, version=model.version)
+
+
+def make_runtime_env(variables: Mapping[str, str]) -> dict[str, Any]:
+    """Returns the `runtime_env` of this job with more variables, and without the API key, of which replicas get only
+    the digest. Serve would give a replica the packages and variables of the job that has started Serve."""
+    import ray
+
+    runtime_env = dict(ray.get_runtime_context().runtime_env) if ray.is_initialized() else {}
+    inherited = {name: value for name, value in runtime_env.get("env_vars", {}).items() if name != KEY_VARIABLE}
+    return {**runtime_env, "env_vars": {**inherited, **variables}}
 
 
 def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:

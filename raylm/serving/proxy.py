@@ -21,6 +21,7 @@ from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
+from raylm.utils.placement import can_grow, list_nodes
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
 from raylm.utils.urls import LOOPBACK
 
@@ -84,7 +85,6 @@ def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
 
     detached: whether Serve keeps running after this process.
     """
-    import ray
     from ray import serve
 
     if running := find_proxy():
@@ -97,7 +97,8 @@ def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
         logger.info("using the Serve that already runs at %s:%d", running.host, running.port)
         return running
     check_port(config.host, config.port)
-    proxy = choose_proxy(config, num_nodes=sum(node["Alive"] for node in ray.nodes()))
+    nodes = list_nodes()
+    proxy = choose_proxy(config, num_nodes=len(nodes) + can_grow(nodes))  # a replica may make an autoscaler add one
     # Mode 700, because HAProxy's admin socket has no access control. TMPDIR can be too long for the path of a socket.
     private_folder = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, private_folder)

@@ -44,7 +44,7 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         return []
     deployments = application.deployments
     if not _has_raylm_deployments(app_name, deployments):
-        problem = f"runs an application {app_name!r} that raylm has not made, or that Serve is still building."
+        problem = f"runs an application {app_name!r} that raylm has not made, or that Serve has not built: see `serve status`."
         raise ServingError("cluster", problem, OWN_APPLICATION_REMEDY)
 
     def read_serving(name: str) -> ServePlan:
@@ -63,7 +63,10 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
             f"cannot find out what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
             "It is changing, or another version of raylm has started it."
         )
-        raise ServingError("cluster", problem, f"Try again, or use that version. {OWN_APPLICATION_REMEDY}") from None
+        remedy = (
+            f"Try again, or use that version. If it is yours, raylm deploy --delete app_name={app_name} removes it."
+        )
+        raise ServingError("cluster", problem, remedy) from None
     # The builder of a Serve configuration learns neither of them.
     address = {"app_name": app_name, "route_prefix": list_route_prefixes().get(app_name) or "/"}
     plans = [plan.model_copy(update={"config": plan.config.model_copy(update=address)}) for plan in plans]

@@ -117,8 +117,9 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
                 children.temporary_folder = proxy.private_folder
                 begin_phase(describe_loading(plan))
                 # With this revision, `raylm deploy` can roll back to the server. It replaces those of an earlier one.
-                revisions.write(config.app_name, revisions.add_revision([], plan))
-                cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan)))
+                stored = revisions.add_revision([], plan)
+                revisions.write(config.app_name, stored)
+                cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan, stored)))
                 submit_application(build_application(plan), config)
             url = proxy.make_url(config.route_prefix)
             wait_for_application(plan, url)
@@ -137,13 +138,14 @@ def _check_application_is_new(plan: ServePlan) -> None:
     check_other_applications(plan)
 
 
-def _is_replaced(plan: ServePlan) -> bool:
-    """Returns whether another program has deployed an application under the name of the plan's."""
+def _is_replaced(plan: ServePlan, stored: list[revisions.Revision]) -> bool:
+    """Returns whether another program has deployed an application under the name of the plan's. stored: the revisions
+    that this program has written."""
     app_name = plan.config.app_name
     application = find_application(app_name)
     if application is None:
         return False
-    if len(revisions.read(app_name)) != 1:
+    if revisions.read(app_name) != stored:
         return True
     if not application.deployments:  # Serve creates them a moment after the application
         return False

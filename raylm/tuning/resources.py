@@ -1,5 +1,6 @@
 """Resources of a sweep: how many trials run at a time, and whether the cluster can run one at all."""
 
+import logging
 import os
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -7,12 +8,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Literal
 
+from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.training.launch.nodes import Resources, list_rollout_demands, resolve_use_gpu
 from raylm.utils.formatting import format_count
-from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
+from raylm.utils.placement import Demand, Node, Placement, can_grow, find_shortage, raise_or_wait, sum_resource
+
+logger = logging.getLogger(__name__)
 
 DATA_CPUS = 1
 """CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""
@@ -56,7 +60,7 @@ def plan_resources(
     if gpus is None:
         gpus = float(resolve_use_gpu(cluster, nodes))
     resources = Resources(workers, cpus, use_gpu=gpus > 0, gpus_per_worker=gpus or 1.0, threads=cpus)
-    find_trial_shortage = partial(_find_trial_shortage, configs[0], resources, nodes)
+    find_trial_shortage = partial(_find_trial_shortage, max(configs, key=_count_engine_gpus), resources, nodes)
     shortage = find_trial_shortage(1)
     counts = range(1, int(sum_resource(nodes, "CPU")) + 1)
     max_trials = max(1, bisect_left(counts, True, key=lambda count: find_trial_shortage(count) is not None))
@@ -67,6 +71,10 @@ def plan_resources(
             f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
             f"Set max_concurrent_trials={max_trials}, or lower resources.",
         )
+        if _count_engine_gpus(configs[0]):  # the workers of waiting trials would take the GPUs of the engines
+            raise shortage
+        if can_grow(nodes):
+            logger.warning("A trial fails if it waits longer than cluster.start_timeout_s for its nodes.")
     raise_or_wait(shortage, nodes)
     return replace(resources, shares_nodes=num_trials > 1), num_trials
 
@@ -81,9 +89,18 @@ def _find_trial_shortage(
     demands = [
         Demand("worker", workers, resources.per_worker, config.cluster.placement, "resources", remedy, workers),
         Demand("data task", 1, {"CPU": DATA_CPUS}, Placement(), "resources", remedy),
-        *list_rollout_demands(config, resources),
     ]
+    if _count_engine_gpus(config):
+        demands += list_rollout_demands(config, resources)
     return find_shortage([replace(demand, count=num_trials * demand.count) for demand in demands], nodes)
+
+
+def _count_engine_gpus(config: TrainConfig) -> int:
+    """Returns the GPUs that the engines of a trial need if it uses GPUs. Recorded rollouts need no engine."""
+    rollout = config.rollout
+    if rollout is None or (rollout.replay and not config.data.has_evaluation):
+        return 0
+    return rollout.num_engines * count_engine_gpus(rollout.engine)
 
 
 def _find_largest_trial(configs: Sequence[TrainConfig]) -> tuple[int, int]:

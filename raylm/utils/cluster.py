@@ -126,7 +126,7 @@ def _connect(
     ray: ModuleType, address: str | None, num_cpus: int, environment: Mapping[str, str] | None
 ) -> Iterator[None]:
     quiet_ray()
-    remote = address or os.environ.get("RAY_ADDRESS")
+    remote = _choose_address(address)
     if remote:
         remote = _resolve_dashboard_url(remote)
         check_address(remote)
@@ -193,7 +193,7 @@ def check_address(address: str | None) -> None:
     import psutil
 
     ray = sys.modules.get("ray")
-    address = address or os.environ.get("RAY_ADDRESS")
+    address = _choose_address(address)
     if not address or (ray and ray.is_initialized()):
         return
     address = _resolve_dashboard_url(address)
@@ -208,6 +208,13 @@ def check_address(address: str | None) -> None:
         raise _make_connection_error(address, error) from None
     if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
         raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", _JOB_REMEDY)
+
+
+def _choose_address(address: str | None) -> str | None:
+    """Returns the address of the cluster, or None for a local Ray. As in Ray, RAY_ADDRESS also replaces `auto`."""
+    if address and address != "auto":
+        return address
+    return os.environ.get("RAY_ADDRESS") or address
 
 
 def _resolve_dashboard_url(address: str) -> str:

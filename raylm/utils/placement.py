@@ -24,6 +24,7 @@ NODE_GROUP = "ray.io/node-group"
 BUILT_IN_RESOURCES = ("CPU", "GPU", "memory", "object_store_memory")
 ACCELERATOR_PREFIX = "accelerator_type:"
 """Prefix of the resource that Ray gives to each node with GPUs, such as `accelerator_type:H100`."""
+_ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _ACCELERATOR_AMOUNT = 0.001
 """Amount of this resource that Ray reserves for a process with an `accelerator_type`."""
 _ROUNDING = 1e-9
@@ -166,7 +167,8 @@ def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, s
     noun: what one process is. setting: what to set to ask for GPUs.
     """
     selected = placement.select(nodes)
-    if placement.accelerator_type or sum_resource(selected, "GPU"):
+    selects_accelerator = not placement.label_selector.get(_ACCELERATOR_LABEL, "!").startswith("!")
+    if placement.accelerator_type or selects_accelerator or sum_resource(selected, "GPU"):
         return True
     if can_grow(nodes) or (selected and sum_resource(nodes, "GPU")):
         logger.warning(

@@ -226,8 +226,9 @@ def make_trainer_class(*, without_callbacks: Collection[str]) -> "type[TorchTrai
     return Trainer
 
 
-def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int], int]) -> None:
-    """Makes an elastic trainer call `limit` with the number of workers that it would start, and use the result.
+def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], int]) -> None:
+    """Makes an elastic trainer call `limit` with the numbers of workers that it would start and has, and use the
+    result.
 
     Ray Train counts the workers that fit on all nodes, whatever the label selector and the placement strategy are. It
     would then wait forever for workers that it cannot place.
@@ -235,8 +236,18 @@ def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int], int]) 
     from ray.train.v2._internal.execution.scaling_policy import ElasticScalingPolicy
 
     class LimitedPolicy(ElasticScalingPolicy):
+        num_running = 0
+
+        def make_decision_for_running_worker_group(self, worker_group_state: Any, worker_group_status: Any) -> Any:
+            self.num_running = worker_group_state.num_workers
+            return super().make_decision_for_running_worker_group(worker_group_state, worker_group_status)
+
+        def make_decision_for_non_running_worker_group(self) -> Any:
+            self.num_running = 0
+            return super().make_decision_for_non_running_worker_group()
+
         def _count_possible_workers(self, reserved_resources: Any) -> int:
-            return limit(super()._count_possible_workers(reserved_resources))
+            return limit(super()._count_possible_workers(reserved_resources), self.num_running)
 
     run_controller = trainer._initialize_and_run_controller
     policy = LimitedPolicy(trainer.scaling_config)
@@ -245,6 +256,13 @@ def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int], int]) 
         return run_controller(**{**arguments, "scaling_policy": policy})
 
     vars(trainer)["_initialize_and_run_controller"] = run_with_policy
+
+
+def read_free_resources() -> dict[str, dict[str, float]]:
+    """Returns the free resources of each node, by its id. Ray's public function has only their sum."""
+    from ray._private.state import available_resources_per_node
+
+    return dict(available_resources_per_node())
 
 
 def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallback":

@@ -1,11 +1,13 @@
 """Two teams share one cluster with a labeled node for each. `pytest -s` shows the logs of their jobs and commands."""
 
+import json
 import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 
 from raylm.config.load import load_config
@@ -96,7 +98,8 @@ def test_two_teams_train_and_serve_side_by_side(head: HeadNode, served_model_dir
         own = [f"app_name={team}", f"route_prefix=/{team}", f"name={team}", f"api_key_file={tmp_path}/{team}.key"]
         small = ["kv_cache_gib=0.1", "max_model_len=128", "engine.enforce_eager=true"]
         common = [f"port={port}", f"label_selector.team={team}", *small]
-        return run(head, "raylm", "deploy", str(model), *own, *common, *settings, code=code)
+        job = ["ray", "job", "submit", "--runtime-env-json", json.dumps({"env_vars": {"TEAM": team}}), "--"]
+        return run(head, *job, "raylm", "deploy", str(model), *own, *common, *settings, code=code)
 
     support = f"http://127.0.0.1:{port}/support"
     tools = f"http://127.0.0.1:{port}/tools"
@@ -104,9 +107,11 @@ def test_two_teams_train_and_serve_side_by_side(head: HeadNode, served_model_dir
     deploy("tools", served_model_dir)
     replicas = find_teams(head, "ServeReplica", "ALIVE")
     assert sorted(replicas.values()) == ["support", "tools"]
+    pids = {actor["actor_id"]: actor["pid"] for actor in head.query("actors")}
+    assert {actor: psutil.Process(pids[actor]).environ()["TEAM"] for actor in replicas} == replicas
     assert [complete(url, "key-of-tools", "tools") for url in (tools, support)] == [200, 401]
     with check_responds_throughout(support, "key-of-support", "support"):
-        assert "drop_names=[tools]" in deploy("tools", tmp_path / "run", "name=other", code=2)
+        assert "drop_names=[tools]" in deploy("tools", tmp_path / "run", "name=other", code=1)
         deploy("tools", tmp_path / "run")
         run(head, "raylm", "verify", tools, f"{tmp_path}/run", "--api-key-file", f"{tmp_path}/tools.key")
     remaining = replicas.keys() & find_teams(head, "ServeReplica", "ALIVE").keys()

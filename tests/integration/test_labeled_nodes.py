@@ -93,6 +93,23 @@ def test_an_elastic_run_has_as_many_workers_as_the_chosen_node_can_run(
     assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {2}
 
 
+def test_an_elastic_run_starts_with_what_another_job_leaves_on_the_chosen_node(
+    cluster: LabeledCluster, train: list[str]
+) -> None:
+    def run_ray_job(command: str, *arguments: str) -> None:
+        words = [BIN / "ray", "job", command, "--address", cluster.head.dashboard_url, *arguments]
+        subprocess.run(words, env=cluster.head.environment, check=True, capture_output=True)
+
+    reservation = ["--entrypoint-num-cpus=1", '--entrypoint-resources={"disk": 1}']
+    run_ray_job("submit", "--no-wait", "--submission-id=other", *reservation, "--", "sleep", "600")
+    try:
+        elastic = ["cluster.num_workers=[1,4]", "cluster.cpus_per_worker=1", "training.global_batch_size=4"]
+        actors = cluster.list_started_actors(*train, *elastic, "cluster.label_selector.size=small")
+        assert [actor["size"] for actor in select(actors, "RayTrainWorker")] == ["small"]
+    finally:
+        run_ray_job("stop", "other")
+
+
 def test_a_selector_that_no_node_matches_is_an_error(cluster: LabeledCluster, train: list[str]) -> None:
     done = cluster.run(*train, "cluster.label_selector.size=huge")
     assert done.returncode == 2, done.stderr

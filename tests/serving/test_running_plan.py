@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from raylm.serving.deploy import (
 )
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
-from raylm.serving.running_plan import read_running_options
+from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
 from raylm.serving.status import find_application
 from tests.ports import free_port
@@ -168,8 +169,15 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
     for command in (roll_back, delete_deployment):
         with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
             command()
-    revisions.append(upgrade)
-    assert _is_replaced(upgrade)  # so a `raylm serve` with this plan would leave the application
+    assert main(["deploy", "--delete", "app_name="]) == 2
+    assert "app_name: is empty" in capsys.readouterr().err
+    running = read_running_plans("support")[0]
+    stored = revisions.add_revision([], running)
+    revisions.write("support", stored)
+    assert not _is_replaced(running, stored)
+    assert _is_replaced(upgrade, stored)  # so a `raylm serve` with this plan would leave the application
+    revisions.write("support", [replace(stored[0], at="2030-01-01T00:00:00Z")])
+    assert _is_replaced(running, stored)
     assert main(["deploy", "--status", "--json"]) == 0
     [listed] = json.loads(capsys.readouterr().out)["applications"]
     assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])

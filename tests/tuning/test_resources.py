@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.training.launch.nodes import Resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
-from raylm.utils.placement import Node
+from raylm.utils.placement import NODE_GROUP, Node
 
 
 def config(**cluster: Any) -> TrainConfig:
@@ -57,6 +57,14 @@ def test_trials_count_only_the_matching_nodes() -> None:
 def test_trials_leave_gpus_for_their_engines() -> None:
     online = load_config(TrainConfig, config(), {"objective.name": "grpo", "rollout.rewards": "r.py:f"})
     assert plan_resources([online], ResourcesConfig(), "auto", [Node({"CPU": 32, "GPU": 5})])[1] == 2
+    nodes = [Node({"CPU": 32, "GPU": 6}, {NODE_GROUP: "gpu"})]
+    larger = load_config(TrainConfig, online, {"rollout.num_engines": 2})
+    assert plan_resources([online, larger], ResourcesConfig(), "auto", nodes)[1] == 2
+    recorded = load_config(TrainConfig, online, {"rollout.replay": "runs/a"})
+    assert plan_resources([recorded], ResourcesConfig(), "auto", nodes)[1] == 6
+    assert plan_resources([config()], ResourcesConfig(), 8, nodes)[1] == 8
+    with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 4"):
+        plan_resources([online], ResourcesConfig(), 4, nodes)
 
 
 @pytest.mark.parametrize(

@@ -25,12 +25,14 @@ from raylm.utils.placement import (
     Demand,
     Node,
     Placement,
+    can_grow,
     find_shortage,
     list_nodes,
     raise_or_wait,
     should_use_gpus,
     sum_resource,
 )
+from raylm.utils.ray_internals import read_free_resources
 
 logger = logging.getLogger(__name__)
 
@@ -178,16 +180,15 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
     per_worker = cluster.cpus_per_worker or (1 if use_gpu else _divide_cpus(cluster, nodes))
     num_workers = (cluster.min_workers, cluster.max_workers) if cluster.is_elastic else cluster.max_workers
     resources = Resources(num_workers, per_worker, use_gpu)
-    try:
-        _check_workers(cluster, resources, nodes)
-        if use_gpu and config.rollout:
+    shortage = _find_worker_shortage(cluster, resources, nodes)
+    if use_gpu and config.rollout:
+        try:
             worker_gpus, engine_fraction = _divide_gpus(config, resources, nodes)
             resources = replace(resources, gpus_per_worker=worker_gpus, engine_gpu_share=engine_fraction)
-        demands = [_make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
-        shortage = find_shortage(demands, nodes)
-    except ClusterError as error:
-        shortage = error
-    raise_or_wait(shortage, nodes)
+        except ClusterError as error:
+            shortage = shortage or error
+    demands = [_make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
+    raise_or_wait(shortage or find_shortage(demands, nodes), nodes)
     return resources
 
 
@@ -209,11 +210,23 @@ def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Dema
     return [engines, *(source.make_demand("rollout.rewards") for source in rollout.rewards)]
 
 
-def limit_workers(placement: Placement, resources: Resources, maximum: int) -> int:
-    """Returns the largest number of workers, up to `maximum`, that the matching nodes of the cluster can run now."""
+def limit_workers(placement: Placement, resources: Resources, maximum: int, num_running: int) -> int:
+    """Returns the largest number of workers, up to `maximum`, that the matching nodes of the cluster can run now.
+
+    num_running: number of workers that the run has. Ray Train has counted the others on all nodes, so with a selection,
+    other programs may hold their resources.
+    """
+
+    def count_workers(nodes: Sequence[Node]) -> int:
+        sizes = (size for size in range(maximum, 0, -1) if placement.count_groups(nodes, resources.per_worker, size))
+        return next(sizes, 0)
+
     nodes = list_nodes()
-    sizes = (size for size in range(maximum, 0, -1) if placement.count_groups(nodes, resources.per_worker, size))
-    return next(sizes, 0)
+    if not placement.selects_nodes:
+        return count_workers(nodes)
+    free = read_free_resources()
+    free_nodes = [replace(node, resources=free.get(node.id, {})) for node in nodes]
+    return min(count_workers(nodes), num_running + count_workers(free_nodes))
 
 
 def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
@@ -224,19 +237,20 @@ def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
     return Demand("worker", count, resources.per_worker, cluster.placement, "cluster.num_workers", remedy, count)
 
 
-def _check_workers(cluster: ClusterConfig, resources: Resources, nodes: Sequence[Node]) -> None:
-    """Raises ClusterError if the workers do not fit, or leave no CPU for the data."""
+def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: Sequence[Node]) -> ClusterError | None:
+    """Returns an error if the workers do not fit, or leave no CPU for the data."""
     if shortage := find_shortage([_make_worker_demand(cluster, resources)], nodes):
-        raise shortage
+        return shortage
     needed = cluster.min_workers * resources.cpus_per_worker + 1
     total = sum_resource(nodes, "CPU")
-    if needed > total:
-        raise ClusterError(
-            "cluster.num_workers",
-            f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
-            f"one CPU for the data need {needed} CPUs, the cluster has {total:g}.",
-            "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
-        )
+    if needed <= total:
+        return None
+    return ClusterError(
+        "cluster.num_workers",
+        f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
+        f"one CPU for the data need {needed} CPUs, the cluster has {total:g}.",
+        "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
+    )
 
 
 def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:
@@ -250,7 +264,9 @@ def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node
     worker_nodes = set(config.cluster.placement.select(nodes))
     engine_demand, *reward_demands = list_rollout_demands(config, resources)
     shared_nodes = set(engine_demand.placement.select(nodes))
-    if shared_nodes.isdisjoint(worker_nodes):
+    # If the nodes have not started yet, only the options show whether they will be the same.
+    selects_alike = engine_demand.placement.describe() == replace(config.cluster.placement, resources={}).describe()
+    if shared_nodes.isdisjoint(worker_nodes) and not selects_alike:
         return 1.0, 1.0
     shared_nodes |= worker_nodes
     gpus = int(sum_resource(shared_nodes, "GPU"))
@@ -262,6 +278,8 @@ def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node
         for demand in reward_demands
         if all(node in shared_nodes for node in demand.placement.select(nodes) if node.resources.get("GPU"))
     )
+    if can_grow(nodes) and gpus < workers:  # the workers will make the autoscaler add nodes, which may be all it has
+        gpus = workers + math.ceil(rewards)
     if gpus >= workers + engines * ranks + math.ceil(rewards):
         return 1.0, 1.0
     if gpus == workers == engines == ranks == 1 and rewards < 1:

@@ -168,6 +168,8 @@ def test_more_workers_than_the_cluster_has() -> None:
         ({}, 1, True, "2 workers need 2 GPUs, but the cluster has 1. Waiting for the cluster to add nodes."),
         ({"use_gpu": True}, 0, True, "2 workers need 2 GPUs, but the cluster has 0. Waiting"),
         ({"accelerator_type": "H100"}, 0, True, "no node matches accelerator_type=H100"),
+        ({"label_selector": {"ray.io/accelerator-type": "H100"}}, 0, True, "no node matches label_selector"),
+        ({"label_selector": {"ray.io/accelerator-type": "!H100"}}, 0, False, "so the workers run on CPUs"),
         ({}, 0, False, "so the workers run on CPUs. To ask for GPUs, set cluster.use_gpu=true"),
         ({"use_gpu": False}, 0, False, ""),
     ],
@@ -179,6 +181,13 @@ def test_a_run_waits_visibly_for_nodes_that_an_autoscaler_starts(
     assert plan_resources(_config(num_workers=2, **cluster), [head]) == Resources(2, 1, use_gpu)
     assert warning in caplog.text
     assert bool(warning) == bool(caplog.text)
+
+
+@pytest.mark.parametrize(("gpus", "cluster"), [(1, {}), (0, {"use_gpu": True}), (0, {"accelerator_type": "L4"})])
+def test_engines_share_the_gpus_that_an_autoscaler_starts_for_the_workers(gpus: int, cluster: dict[str, Any]) -> None:
+    config = load_config(TrainConfig, _online(4, 1), {"cluster": cluster})
+    planned = plan_resources(config, [Node({"CPU": 8, "GPU": gpus}, {NODE_GROUP: "head"})])
+    assert (planned.gpus_per_worker, planned.engine_gpu_share) == (0.55, 0.45)
 
 
 def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_path: Path) -> None:
