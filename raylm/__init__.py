@@ -30,13 +30,12 @@ if TYPE_CHECKING:
     from raylm.config.draft import DistillDraftConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig, PeriodicEvaluationConfig
     from raylm.config.generate import GenerateConfig
-    from raylm.config.limits import LimitsConfig
     from raylm.config.metrics import MetricsConfig, MlflowConfig, WandbConfig
     from raylm.config.objective import ObjectiveConfig
     from raylm.config.rollout import RewardConfig, RolloutConfig
     from raylm.config.score import ScoreConfig
     from raylm.config.search_space import DimensionConfig
-    from raylm.config.serving import ModelArgs, ServeConfig
+    from raylm.config.serving import LimitsConfig, ModelArgs, ServeConfig
     from raylm.config.shared import ClusterConfig, ModelConfig, RopeConfig, RunConfig
     from raylm.config.speculative import SpeculationConfig
     from raylm.config.sweep import BudgetConfig, ResourcesConfig, SchedulerConfig, SearchConfig, SweepConfig
@@ -180,13 +179,12 @@ _CLASSES = {
     "raylm.config.draft": ["DistillDraftConfig"],
     "raylm.config.evaluation": ["EvaluateConfig", "JudgeConfig", "PeriodicEvaluationConfig"],
     "raylm.config.generate": ["GenerateConfig"],
-    "raylm.config.limits": ["LimitsConfig"],
     "raylm.config.metrics": ["MetricsConfig", "MlflowConfig", "WandbConfig"],
     "raylm.config.objective": ["ObjectiveConfig"],
     "raylm.config.rollout": ["RewardConfig", "RolloutConfig"],
     "raylm.config.score": ["ScoreConfig"],
     "raylm.config.search_space": ["DimensionConfig"],
-    "raylm.config.serving": ["ModelArgs", "ServeConfig"],
+    "raylm.config.serving": ["LimitsConfig", "ModelArgs", "ServeConfig"],
     "raylm.config.shared": ["ClusterConfig", "ModelConfig", "RopeConfig", "RunConfig"],
     "raylm.config.speculative": ["SpeculationConfig"],
     "raylm.config.sweep": ["BudgetConfig", "ResourcesConfig", "SchedulerConfig", "SearchConfig", "SweepConfig"],

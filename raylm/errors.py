@@ -16,6 +16,11 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     return f"Did you mean {matches[0]}?" if matches else f"Choose one of {', '.join(names)}."
 
 
+def suggest_extra(extra: str) -> str:
+    """Returns the advice to install an extra. It names a folder, because raylm is not published on PyPI."""
+    return f"In raylm's source folder, run: pip install -e '.[{extra}]' (see docs/installation.md)."
+
+
 TORCHVISION = "If torchvision is installed, it must fit PyTorch: see docs/vision.md."
 """What to do if transformers cannot import the classes of a model."""
 
@@ -50,6 +55,10 @@ class RaylmError(Exception):
 
     def __str__(self) -> str:
         return " ".join(filter(None, (f"{self.where}: {self.problem}", self.remedy)))
+
+    def _render_traceback_(self) -> list[str]:
+        """Returns what IPython shows for the error. As on the command line, raylm's own frames would only hide it."""
+        return [f"{type(self).__name__}: {self}"]
 
 
 class ConfigError(RaylmError):

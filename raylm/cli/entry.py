@@ -19,6 +19,7 @@ import raylm
 from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, suggest_name
+from raylm.utils.display import make_log_formatter
 
 # In the order of `raylm --help`.
 _COMMANDS = (
@@ -39,7 +40,9 @@ _COMMANDS = (
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
     options = parse(arguments)
-    logging.basicConfig(format="%(message)s", stream=sys.stderr)  # of other libraries, only warnings
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(make_log_formatter())
+    logging.basicConfig(handlers=[handler])  # of other libraries, only warnings
     logging.getLogger("raylm").setLevel(logging.INFO)
     try:
         code: int = options.run(options) or 0

@@ -143,7 +143,9 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     for label, value in (("workers", 2), ("strategy", "ddp"), ("state", "done"), ("rows read", 2 * len(PAIRS) + 1)):
         assert f"<tr><th>{label}</th><td>{value}</td></tr>" in report
     assert f"<td>{json.loads((run / 'data-eval.json').read_text())['rows']}</td>" in report
-    assert {"starting Ray", "tokenizing", "placing the model", "exporting"} <= set(re.findall("<th>(.*?)</th>", report))
+    assert {"connecting to Ray", "tokenizing", "placing the model", "exporting"} <= set(
+        re.findall("<th>(.*?)</th>", report)
+    )
     assert json.loads((run / "data.json").read_text())["used"] == 2 * len(PAIRS)
     delete_run(run)
     assert [path.name for path in run.iterdir()] == [".raylm-run"]  # all that a run writes is known as its own
@@ -181,8 +183,8 @@ def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: 
         ({"data.train": "absent.json"}, DataError, "there is no such file or folder"),
         ({"model.path": "./absent"}, ModelError, "there is no such file or folder"),
         ({"data.max_seq_len": 512}, ModelError, "512 is above the maximum context"),
-        ({"cluster.num_workers": 2, "cluster.cpus_per_worker": 9}, ClusterError, "need 19 CPUs, the cluster has 6"),
-        ({"cluster.use_gpu": True}, ClusterError, "1 GPU needed, the cluster has 0"),
+        ({"cluster.num_workers": 2, "cluster.cpus_per_worker": 9}, ClusterError, "need 18 CPUs, but the cluster has 6"),
+        ({"cluster.use_gpu": True}, ClusterError, "1 worker needs 1 GPU, but the cluster has 0"),
         ({"training.method": "lora", "lora.target_modules": ["W_pack"]}, ModelError, "match no linear module"),
         ({"training.resume": "/absent/step-1"}, CheckpointError, "there is no such checkpoint"),
     ],

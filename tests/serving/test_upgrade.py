@@ -17,6 +17,7 @@ from raylm.serving.revisions import add_revision
 from raylm.serving.running_plan import _add_key_from_environment
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
 from raylm.utils.imports import load_function
+from raylm.utils.placement import Node
 from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
@@ -48,7 +49,7 @@ def config_of(command: str | dict[str, Any]) -> ServeConfig:
 
 
 def plan_of(command: str | dict[str, Any]) -> ServePlan:
-    return plan_server(config_of(command), [{"CPU": 8}])
+    return plan_server(config_of(command), [Node({"CPU": 8})])
 
 
 def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
@@ -60,8 +61,10 @@ def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
     [
         ("a api_key_file=key", "b name=a", "its API keys", "api_key_file=none"),
         ("a api_key_file=key", "b name=a api_key_file=null", "its API keys", "api_key_file=none"),
-        ("a", "b", "the model name a", "name=b"),
-        ("a aliases=[c]", "b name=a", "aliases", "'aliases=[]'"),
+        ("a", "b", "the model name a", """'drop_names=["a"]'"""),
+        ("a", "b name=tools", "the model name a", """'drop_names=["a"]'"""),
+        ("a aliases=[c,d]", "a aliases=[d]", "the aliases c", """'drop_names=["c"]'"""),
+        ("a aliases=[c]", "b drop_names=c", "the model name a", """'drop_names=["c", "a"]'"""),
         ("a record=traffic", "a", "the recording", "record=none"),
         (f"a {FILTER}", "a record=elsewhere", "the filter", "record_filter=none"),
         ("a adapters=root", "a adapter=root/polite", "its adapters", "adapters=none"),
@@ -88,7 +91,7 @@ def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
     command = f"b {str(refusal.value).rpartition('add: ')[2]}"
     upgrade(running, command)
     assert plan_of(command) == running  # both runs have the same export
-    upgrade(running, "b name=b aliases=[] api_key_file=none record=none adapters=none limits=none")
+    upgrade(running, "b drop_names=[a,c] api_key_file=none record=none adapters=none limits=none")
 
 
 def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +174,7 @@ def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> 
 
     def roll_back(words: list[str]) -> None:
         changes = parse_overrides(ServeConfig, words)
-        plan = plan_server(revision.load_config(changes), [{"CPU": 8}])
+        plan = plan_server(revision.load_config(changes), [Node({"CPU": 8})])
         check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, list_explicit_overrides(changes))
 
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the recording.*the filter"):

@@ -97,7 +97,7 @@ def _check_cleanup(ray: Any) -> None:
 
 
 def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(settings: dict[str, Any]) -> None:
-    with pytest.raises(ClusterError, match="1 worker with 1 CPU and 1 GPU each"):
+    with pytest.raises(ClusterError, match="1 worker needs 1 GPU, but the cluster has 0"):
         raylm.sweep(settings, {"resources.gpus_per_worker": 1})
     with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 9"):
         raylm.sweep(settings, {"max_concurrent_trials": 9})

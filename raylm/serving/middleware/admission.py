@@ -13,8 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from raylm.config.limits import LimitsConfig
-from raylm.config.serving import ServeArgs
+from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (
@@ -151,6 +150,10 @@ class AdmissionMiddleware:
             return
         if context.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
             await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
+            return
+        if context.log["path"] == "" and scope["method"] == "GET":  # the page's relative URLs need the final slash
+            location = f"./{scope['path'].rpartition('/')[2]}/"
+            await send_body(send, 307, b"text/plain", b"", [(b"location", location.encode())])
             return
         if not self._authenticate(context):
             body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)

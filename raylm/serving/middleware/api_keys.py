@@ -16,7 +16,7 @@ from typing import Annotated, Self
 from pydantic import Field, JsonValue, ValidationError, model_validator
 
 from raylm.config.base import BaseConfig
-from raylm.config.limits import Positive
+from raylm.config.serving import Count
 from raylm.errors import ServingError
 
 KEY_VARIABLE = "VLLM_API_KEY"
@@ -133,9 +133,9 @@ class ApiKeyEntry(BaseConfig):
     """The key that the client sends."""
     sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
     """SHA-256 digest of the key, in place of `key`."""
-    requests_per_minute: Positive | None = None
+    requests_per_minute: Count | None = None
     """Replaces `limits.requests_per_minute` for this key."""
-    tokens_per_minute: Positive | None = None
+    tokens_per_minute: Count | None = None
     """Replaces `limits.tokens_per_minute` for this key."""
     record: bool = False
     """Whether a server with `record` records the chats of this key."""

@@ -1,4 +1,4 @@
-"""Runs training/worker/main.py on Ray Train. No other file in this package imports Ray Train."""
+"""Runs training/worker/main.py on Ray Train. Only this file and ray_reports.py import Ray Train."""
 
 import contextlib
 import itertools
@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror, is_copy
+from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
@@ -27,17 +29,21 @@ from raylm.training.launch.nodes import (
     check_connections,
     choose_interface,
     count_cpus,
+    limit_workers,
     make_unshared_error,
     open_port,
     read_node_resources,
 )
-from raylm.utils.cluster import WORKER_ENVIRONMENT, uses_local_ray
+from raylm.training.launch.ray_reports import report_to_ray_train
+from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
+from raylm.utils.placement import describe_resources
 from raylm.utils.ray_internals import (
     has_started_ray,
     is_preempted,
+    limit_elastic_workers,
     make_controller_callback,
     make_torch_config,
     make_trainer_class,
@@ -60,6 +66,8 @@ _FETCH_TIMEOUT_S = 3600.0
 _IDLE_S = 20.0
 _SHORT_WAIT_S = 10.0
 """Wait for resources after which the run reports it."""
+_CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
+"""Ray Train needs one poll of the workers for the last report, and another one for their end. Its default is 2 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +113,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
     from ray import train
 
     config = job.config
+    placement = config.cluster.placement
     if job.run.uri:
         data = replace(data, driver=start_receiver(job.run))
     runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
@@ -114,7 +123,10 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         scaling_config = train.ScalingConfig(
             num_workers=resources.num_workers,
             use_gpu=resources.use_gpu,
-            resources_per_worker=resources.per_worker,
+            resources_per_worker={**resources.per_worker, **placement.resources},
+            accelerator_type=placement.accelerator_type,
+            label_selector=dict(placement.label_selector) or None,
+            placement_strategy=placement.strategy,
             elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
         )
     trainer_class = _build_trainer_class()
@@ -131,8 +143,11 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
             callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job, resources).update)],
         ),
     )
+    if config.cluster.is_elastic and not runs_here:
+        limit_elastic_workers(trainer, partial(limit_workers, placement, resources))
     try:
-        result = trainer.fit().return_value  # of rank 0; None if a worker has failed
+        with set_default_variables(_CONTROLLER_ENVIRONMENT):
+            result = trainer.fit().return_value  # of rank 0; None if a worker has failed
         if result is None:
             raise TrainingError(
                 str(job.run.path),
@@ -171,15 +186,18 @@ class _StartTimeout:
 
     def __init__(self, job: WorkerJob, resources: Resources) -> None:
         cluster = job.config.cluster
-        size = " and ".join(format_count(amount, name) for name, amount in resources.per_worker.items())
-        self._needed = f"{format_count(cluster.min_workers, 'worker')} with {size} each"
+        self._needed = (
+            f"{format_count(cluster.min_workers, 'worker')} with {describe_resources(resources.per_worker)} each"
+        )
+        if cluster.placement.selects_nodes:
+            self._needed += f" on nodes with {cluster.placement.describe()}"
         self._timeout_s = cluster.start_timeout_s
         self._run_dir = job.run.path
         self._is_reported = False
         self.waiting_since: float | None = None
 
     def update(self, is_waiting: bool) -> None:
-        """Raises ClusterError if the run has waited for too long."""
+        """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
         if not is_waiting:
             self.waiting_since = None
             self._is_reported = False
@@ -192,6 +210,9 @@ class _StartTimeout:
                 f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
                 "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
             )
+        if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
+            problem = f"the run was asked to stop while it waited for {self._needed}."
+            raise ClusterError("cluster.num_workers", problem, "Continue with training.resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
             EventsWriter(self._run_dir).write(f"waiting for {self._needed}")
@@ -288,7 +309,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         from raylm.utils.device import check_gpu, keep_freed_memory
 
         if data.resources.use_gpu:
-            check_gpu()
+            check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
             device = ray.train.torch.get_device()
         else:
             device = torch.device("cpu")
@@ -298,9 +319,10 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         start = _agree_on_start(job, data, rank=rank, world_size=world_size)
         job = replace(job, start_from=start.checkpoint)
         worker_data = _build_worker_data(job, data, rank=rank, world_size=world_size)
+        report = None if settings["in_driver"] else partial(report_to_ray_train, job.run)
         return run_worker(
             job,
-            replace(worker_data, send=start.send),
+            replace(worker_data, send=start.send, report=report),
             device,
             rank=rank,
             world_size=world_size,

@@ -1,0 +1,30 @@
+"""The block in the log. tests/e2e/test_jobs.py reads it in the log of a job."""
+
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from raylm.runs.progress import OPEN_END
+from raylm.runs.run_dir import RunDir
+from raylm.training.worker.overview import log_overview
+from tests.training.support import make_config
+
+
+def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raylm")
+    config = make_config(Path("org/model"), Path("r"), "training.method=lisa", "training.strategy=deepspeed")
+    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"), num_steps=OPEN_END)
+    log_overview(job, torch.device("cpu"), "bf16", start_step=5, rank=0, world_size=1)
+    assert caplog.messages[-1].splitlines()[1:] == [
+        "  model          org/model",
+        "  method         lisa (2 active layers for 20 steps each), objective sft",
+        "  strategy       deepspeed (ZeRO-3)",
+        "  workers        1 on CPU",
+        "  precision      bf16",
+        "  steps          as many as the session takes, continuing after step 5",
+        "  run directory  s3://bucket/r",
+    ]
