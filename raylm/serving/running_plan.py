@@ -44,7 +44,7 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         return []
     deployments = application.deployments
     if not _has_raylm_deployments(app_name, deployments):
-        problem = f"runs an application {app_name!r} that raylm has not made, or that Serve has not built: see `serve status`."
+        problem = f"runs an application {app_name!r} that raylm has not made, or Serve has not built (`serve status`)."
         raise ServingError("cluster", problem, OWN_APPLICATION_REMEDY)
 
     def read_serving(name: str) -> ServePlan:
