@@ -8,6 +8,7 @@ from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
 from raylm.utils.imports import ObjectName, remove_fingerprint
+from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 
@@ -15,8 +16,7 @@ logger = logging.getLogger(__name__)
 def has_same_training(original: SweepConfig, resumed: SweepConfig) -> bool:
     """Returns whether `base` and `set` together are equal in two sweeps. The code of objects may differ, like that of
     files."""
-    before = map_texts(_merge_shared_settings(original), remove_fingerprint)
-    return bool(before == map_texts(_merge_shared_settings(resumed), remove_fingerprint))
+    return _normalize_shared_settings(original) == _normalize_shared_settings(resumed)
 
 
 def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
@@ -39,5 +39,12 @@ def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
 
 
 def _merge_shared_settings(config: SweepConfig) -> dict[str, Any]:
-    base = config.base if isinstance(config.base, dict) else {"base": config.base}  # an override can name a file
-    return flatten_overrides(base) | config.set
+    tree = config.model_dump(include={"base", "set"}, exclude_unset=True)  # as in the file, sections are mappings
+    base = tree["base"] if isinstance(tree["base"], dict) else {"base": tree["base"]}  # an override can name a file
+    return flatten_overrides(base) | tree.get("set", {})
+
+
+def _normalize_shared_settings(config: SweepConfig) -> dict[str, Any]:
+    """Returns `base` and `set` without what may differ: fingerprints, the folder of a job, and lists of one item."""
+    settings = make_job_paths_relative(map_texts(_merge_shared_settings(config), remove_fingerprint))
+    return {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in settings.items()}

@@ -72,8 +72,6 @@ def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *
     for trial in controller.state.trials.values():
         if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
             free_placement_group(RunDir(controller.trial_dir(trial.number)))
-    if controller.error is not None:
-        raise controller.error
 
 
 def _name_trial(trial: Trial) -> str:

@@ -29,7 +29,7 @@ from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
-from raylm.utils.ray_jobs import check_shared_folder
+from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ MARKER = ".raylm-sweep"
 """File that marks the folder of a sweep, because other tools also write a `sweep.yaml`. The driver locks it."""
 _MAX_DATASETS = 16
 """Maximum number of datasets that are prepared before the first trial. Trials prepare others themselves."""
+_DATE = "data.date"
 _MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_best")
 """Settings that may change when a sweep is resumed."""
 
@@ -158,6 +159,9 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     read_journal(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
     resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
+    # The first start has added it to the base.
+    if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
+        resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})
     equivalent = ("base", "set") if has_same_training(original, resumed) else ()
     for name in SweepConfig.model_fields:
         value = getattr(original, name)
@@ -181,7 +185,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
 
 def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
     tree = config.model_dump(mode="json", exclude_unset=True)
-    write_atomically(sweep_dir / SWEEP_FILE, to_yaml(tree))
+    write_atomically(sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
 
 
 def _resolve_sweep_dir(config: SweepConfig) -> Path:
@@ -254,7 +258,10 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
                     run_on_tune(controller, data, concurrency=concurrency)
             else:
                 logger.info("there are no more trials to run")
-        return finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
+        result = finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
+    if controller.error is not None:  # after the results, which are those of the trials so far
+        raise controller.error
+    return result
 
 
 def _prepare_datasets(

@@ -177,6 +177,18 @@ def test_trials_get_the_objects_of_a_sweep_and_resuming_needs_them(
     assert not has_same_training(stored, load_config(SweepConfig, stored, {"set.objective.function": define("count")}))
 
 
+def test_other_forms_of_the_same_settings_resume_a_sweep() -> None:
+    job = "/tmp/ray/session_1/runtime_resources/working_dir_files/_ray_pkg_2"
+    reward = RewardConfig(path=define(), weight=2)
+    settings = {"base": {"data.train": ["rows.jsonl"]}, "space": {"run.seed": {"choice": [1]}}, "search": "grid"}
+    config = load_config(SweepConfig, settings, {"set.rollout.rewards": [reward]})
+    stored = load_config(SweepConfig, config.model_dump(mode="json", exclude_unset=True))
+    resumed = load_config(SweepConfig, stored, {"set.rollout.rewards": [reward], "set.data.train": f"{job}/rows.jsonl"})
+    check_functions(stored, resumed)
+    assert has_same_training(stored, resumed)
+    assert not has_same_training(stored, load_config(SweepConfig, resumed, {"set.data.train": "/other/rows.jsonl"}))
+
+
 class OtherPath(os.PathLike[str]):
     def __fspath__(self) -> str:
         return "folder/file.yaml"
