@@ -74,8 +74,11 @@ def worker_node(
     """Runs another node of the cluster of `head`. Its processes see the same files as those of the head node."""
     options = [f"--address={head.address}", *_describe_node(num_cpus, labels, resources)]
     options += ["--min-worker-port=0", "--max-worker-port=0"]  # any free port: the head node uses the default range
-    with long_temp_dir() as folder, _run_node(options, head.environment, log=folder / "start.log"):
-        yield
+    with long_temp_dir() as folder:
+        # In the folder of the head node, it would replace the working directory of a running job by its own copy.
+        options.append(f"--temp-dir={create_short_link(str(folder))}/ray")
+        with _run_node(options, head.environment, log=folder / "start.log"):
+            yield
 
 
 def _describe_node(num_cpus: int, labels: Mapping[str, str] | None, resources: Mapping[str, float] | None) -> list[str]:

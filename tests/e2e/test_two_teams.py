@@ -81,6 +81,7 @@ def test_two_teams_train_and_serve_side_by_side(head: HeadNode, served_model_dir
     (project / "train.py").write_text(SCRIPT)
     sweep = ["python", "-m", "jobs.sweep", "tune/lora.yaml", f"dir={tmp_path}/sweep", f"model.path={served_model_dir}"]
     sweep += ["budget.trials=2", "training.max_steps=4", "resources.label_selector.team=support"]
+    sweep.append("data.max_seq_len=256")
     script = ["python", "train.py", str(served_model_dir), f"{tmp_path}/run"]
     submit = ["ray", "job", "submit", "--working-dir", ".", "--"]
     with ThreadPoolExecutor() as pool:

@@ -133,7 +133,8 @@ ROWS = [
 ]
 WITHOUT_ROW = {
     "is written": "run.dir run.storage_path checkpoint.mirror data.cache record output metrics.mlflow.tracking_uri",
-    "names no content": "cluster.address cluster_address host proxy api_key_env data.on_bad_row metrics.report_to",
+    "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
+    "metrics.report_to",
     "belongs to another setting": "model.revision objective.teacher_revision",
     "is compared with the identity of the run that it names": "training.resume rollout.replay",
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",

@@ -241,7 +241,7 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))
     with pytest.raises(ConfigError, match=r"wandb is not installed\. .* pip install -e '\.\[tracking\]'"):
         check_trackers(section("metrics.report_to=[wandb]"))
-    with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. Install it"):
+    with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. .*\[tracking\]"):
         check_trackers(section("metrics.report_to=[mlflow]"))
     check_trackers(section("metrics.report_to=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
     settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "metrics.report_to": ["wandb"]}
