@@ -112,7 +112,7 @@ def test_two_teams_train_and_serve_side_by_side(head: HeadNode, served_model_dir
     assert {actor: psutil.Process(pids[actor]).environ()["TEAM"] for actor in replicas} == replicas
     assert [complete(url, "key-of-tools", "tools") for url in (tools, support)] == [200, 401]
     with check_responds_throughout(support, "key-of-support", "support"):
-        assert "drop_names=[tools]" in deploy("tools", tmp_path / "run", "name=other", code=1)
+        assert "the model name tools" in deploy("tools", tmp_path / "run", "name=other", code=1)
         deploy("tools", tmp_path / "run")
         run(head, "raylm", "verify", tools, f"{tmp_path}/run", "--api-key-file", f"{tmp_path}/tools.key")
     remaining = replicas.keys() & find_teams(head, "ServeReplica", "ALIVE").keys()
