@@ -310,13 +310,13 @@ def test_a_stopped_evaluation_continues(jobs: OwnFolderJobs, tiny_model_dir: Pat
 
 
 @pytest.mark.slow
-def test_generate_runs_as_a_job(jobs: OwnFolderJobs, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_generate_runs_as_a_job(jobs: OwnFolderJobs, served_model_dir: Path, tmp_path: Path) -> None:
     """The command `raylm` is stopped, and jobs/generate.py continues its work."""
     shutil.copytree(ROOT / "jobs", jobs.folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
     (jobs.folder / "prompts.txt").write_text("".join(f"question {number}\n" for number in range(80)))
     output = tmp_path / "results" / "completions.jsonl"
     output.parent.mkdir()
-    settings = [str(tiny_model_dir), "data=prompts.txt", f"output={output}", "batch_size=4", "max_tokens=60"]
+    settings = [str(served_model_dir), "data=prompts.txt", f"output={output}", "batch_size=4", "max_tokens=60"]
     settings += ["max_model_len=128", "dtype=float32", "temperature=1", "engine.max_num_seqs=2", "--json"]
     stop_after_the_first_batch(jobs, ["generate", *settings], output)
     jobs.start("-m", "jobs.generate", *settings, program="python")
