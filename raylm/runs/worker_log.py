@@ -35,6 +35,10 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
         log.addHandler(handler)
     if not is_driver:
         logging.getLogger("raylm").setLevel(logging.INFO)
+        # If the user has connected to Ray, it forwards the console of workers, and each message would appear twice.
+        for console in logging.root.handlers:
+            if isinstance(console, logging.StreamHandler):
+                console.addFilter(_is_of_other_package)
     try:
         with warnings.catch_warnings():  # restores `showwarning`
             warnings.showwarning = _log_warning
@@ -87,6 +91,10 @@ class _EventsHandler(logging.Handler):
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
             message = {"warning" if is_warning else "info": self.format(record)}
             self._events.write_message(**message, **self._actor, rank=self._rank, process=_get_process_name())
+
+
+def _is_of_other_package(record: logging.LogRecord) -> bool:
+    return not record.name.startswith("raylm.")
 
 
 def _log_warning(

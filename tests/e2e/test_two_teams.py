@@ -89,6 +89,7 @@ def test_two_teams_train_and_serve_side_by_side(head: HeadNode, served_model_dir
         script_job = pool.submit(run, head, *submit, *script, folder=project)
     assert "2 finished" in sweep_job.result()
     assert "step 4/4" in script_job.result()
+    assert script_job.result().count("the workers have started") == 1
     assert load_config(TrainConfig, tmp_path / "sweep/best.yaml").lora.rank in (4, 8, 16, 32)
     assert sorted(find_teams(head, "RayTrainWorker", "DEAD").values()) == ["support", "support", "tools"]
 
