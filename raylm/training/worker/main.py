@@ -149,13 +149,13 @@ def run_worker(
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
     write_host(job.run.path)
+    if events:
+        events.write("loading the model")
+        job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = read_meta(job.start_from).step if job.start_from else 0
     log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
-    if events:
-        events.write("loading the model")
-        job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     convert_models(config, device, world_size)
     share = share or NodeShare()
     config = resolve_checkpointing(config, device, precision, share, rank=rank, world_size=world_size)
