@@ -185,7 +185,7 @@ def test_functions_can_be_tools(tmp_path: Path) -> None:
         load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:bad",)))
 
 
-SHOP = '''
+PRICED_SHOP = '''
 class Shop:
     def __init__(self, price):
         self.price = price
@@ -205,13 +205,13 @@ def make_tool():
 
 
 def test_an_environment_can_be_a_class_of_a_notebook_with_arguments() -> None:
-    environment = partial(run_cells(SHOP)["Shop"], price=0.5)
+    environment = partial(run_cells(PRICED_SHOP)["Shop"], price=0.5)
     with scripted_model(lambda _: {"content": "hello"}) as model:
         assert run(model.address, [{}], environment=environment) == [AgentOutcome(0.5)]
 
 
 def test_each_tool_needs_its_own_name() -> None:
-    make_tool = run_cells(SHOP)["make_tool"]
+    make_tool = run_cells(PRICED_SHOP)["make_tool"]
     (schema,) = load_environment(RolloutConfig(environment=[make_tool()])).schemas
     assert schema["function"]["name"] == "buy"
     for tools in ([make_tool(), make_tool()], [partial(make_tool(), item="tea")]):
