@@ -37,7 +37,7 @@ with cluster.connect_to_ray(None, num_cpus=1):
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> None:
     """Ray does not get a signal that is sent to the process group, for example by `timeout`."""
     command = [sys.executable, "-c", PROGRAM]

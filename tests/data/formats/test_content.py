@@ -84,6 +84,7 @@ def test_usual_columns_for_rewards_do_not_stop_a_run(tokenizer: Any, tmp_path: P
     assert train_on(write(tmp_path / "b.jsonl", [{**PAIR, "context": CONTEXT}]), tokenizer, use_of(tmp_path, "named"))
 
 
+@pytest.mark.slow
 def test_only_an_environment_with_reset_gets_columns(tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{**PAIR, "context": CONTEXT}])
     with pytest.raises(DataError, match="does not use the column context"):
