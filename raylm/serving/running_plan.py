@@ -83,7 +83,7 @@ def find_target_plan(app_name: str) -> ServePlan | None:
         return None
     try:
         return _assemble_plan(application.deployments, partial(_read_target, app_name))
-    except Exception:  # as in `read_running_plans`
+    except Exception:  # another version of raylm may have pickled the plan, so unpickling can raise anything
         return None
 
 

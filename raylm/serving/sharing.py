@@ -91,7 +91,9 @@ def _check_record_folders(plan: ServePlan, raylm_names: Collection[str]) -> None
         return
     for name in raylm_names:
         other = find_target_plan(name)
-        if other and (shared := folders & _list_record_folders(other)):
+        if other is None:
+            logger.warning("Cannot tell whether the application %r records into %s too.", name, min(folders))
+        elif shared := folders & _list_record_folders(other):
             problem = f"has the records of the {describe_application(name)}."
             raise ServingError(f"record {min(shared)}", problem, "Use a separate folder for each application.")
 
