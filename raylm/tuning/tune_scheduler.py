@@ -165,5 +165,7 @@ def _build_scheduler(trial_configs: TrialConfigs) -> Any:
     if arguments.get("hard_stop") is False:
         raise ConfigError("scheduler", f"{config.name} with hard_stop=False {PAUSE_PROBLEM}", "Remove hard_stop.")
     # Schedulers refuse a metric or mode if they have one already.
-    scheduler.set_search_properties(None if scheduler.metric else metric, None if arguments.get("mode") else mode)
+    missing_metric = None if scheduler.metric else metric
+    missing_mode = None if arguments.get("mode") else mode
+    scheduler.set_search_properties(missing_metric, missing_mode)
     return scheduler

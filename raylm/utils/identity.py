@@ -169,7 +169,7 @@ def _list_instance_parts(value: Any) -> list[object]:
             return [str(value.dtype), tuple(value.shape), content]
         reducer = copyreg.dispatch_table.get(type(value))
         reduced = reducer(value) if reducer else value.__reduce_ex__(4)
-    except Exception:  # the user's code may raise anything
+    except Exception:  # the user's __reduce__ may raise anything; name_object has refused what cannot be pickled
         return [type(value)]
     if isinstance(reduced, str):  # a global name, such as that of a function with `functools.cache`
         return [reduced, getattr(value, "__wrapped__", None)]
