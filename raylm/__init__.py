@@ -27,7 +27,6 @@ from raylm.version import __version__
 
 if TYPE_CHECKING:
     from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
-    from raylm.config.draft import DistillDraftConfig
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig, PeriodicEvaluationConfig
     from raylm.config.generate import GenerateConfig
     from raylm.config.metrics import MetricsConfig, MlflowConfig, WandbConfig
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     from raylm.config.search_space import DimensionConfig
     from raylm.config.serving import LimitsConfig, ModelArgs, ServeConfig
     from raylm.config.shared import ClusterConfig, ModelConfig, RopeConfig, RunConfig
-    from raylm.config.speculative import SpeculationConfig
+    from raylm.config.speculative import DistillDraftConfig, SpeculationConfig
     from raylm.config.sweep import BudgetConfig, ResourcesConfig, SchedulerConfig, SearchConfig, SweepConfig
     from raylm.config.train import TrainConfig
     from raylm.config.trainer import (
@@ -176,7 +175,6 @@ __all__ = [
 
 _CLASSES = {
     "raylm.config.data": ["DataConfig", "EvalSourceConfig", "SourceConfig"],
-    "raylm.config.draft": ["DistillDraftConfig"],
     "raylm.config.evaluation": ["EvaluateConfig", "JudgeConfig", "PeriodicEvaluationConfig"],
     "raylm.config.generate": ["GenerateConfig"],
     "raylm.config.metrics": ["MetricsConfig", "MlflowConfig", "WandbConfig"],
@@ -186,7 +184,7 @@ _CLASSES = {
     "raylm.config.search_space": ["DimensionConfig"],
     "raylm.config.serving": ["LimitsConfig", "ModelArgs", "ServeConfig"],
     "raylm.config.shared": ["ClusterConfig", "ModelConfig", "RopeConfig", "RunConfig"],
-    "raylm.config.speculative": ["SpeculationConfig"],
+    "raylm.config.speculative": ["DistillDraftConfig", "SpeculationConfig"],
     "raylm.config.sweep": ["BudgetConfig", "ResourcesConfig", "SchedulerConfig", "SearchConfig", "SweepConfig"],
     "raylm.config.train": ["TrainConfig"],
     "raylm.config.trainer": [

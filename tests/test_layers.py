@@ -13,7 +13,7 @@ FILES = sorted(path.relative_to(ROOT) for path in (ROOT / "raylm").rglob("*.py")
 LAYERS = [
     ("errors", "version"),
     ("utils",),
-    ("config",),
+    ("config", "pages"),
     ("optim",),
     ("models",),
     ("data",),
@@ -22,6 +22,7 @@ LAYERS = [
     ("evaluation",),
     ("training",),
     ("tuning", "weights"),
+    ("ui",),
     ("sdk", "schemas"),
     ("__init__",),
     ("cli",),

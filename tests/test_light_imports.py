@@ -19,7 +19,7 @@ HEAVY = (
     "datasets",
     "numpy",
     "pyarrow",
-    "matplotlib",
+    "plotly",
     "wandb",
     "mlflow",
 )

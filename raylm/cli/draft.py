@@ -15,7 +15,7 @@ def add_distillation(commands: Commands) -> None:
     distill.add_argument("--data", action="append", required=True, metavar="FILE", help="dataset with prompts")
     distill.add_argument("--output", required=True, help="folder for the draft")
     distill.add_argument("--num-layers", type=int, metavar="N", help="number of blocks to copy (default: an eighth)")
-    add_overrides(distill, "raylm.config.draft:DistillDraftConfig")
+    add_overrides(distill, "raylm.config.speculative:DistillDraftConfig")
 
 
 def _distill(options: Namespace) -> None:

@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel
 
 from raylm.config.base import BaseConfig
-from raylm.config.draft import DistillDraftConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import find_section_class
@@ -22,6 +21,7 @@ from raylm.config.migration import describe_renaming, find_renamed_key
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS, WORKER_PLACEMENT_KEYS, NodeSelectionConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
+from raylm.config.speculative import DistillDraftConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig

@@ -16,6 +16,9 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast
 
+Span = tuple[str, bool]
+"""A part of a text, and whether its tokens carry loss."""
+
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""
 
@@ -64,9 +67,18 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
 
 def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
     """Returns a text with brackets around the tokens that carry loss. texts: the text of each token."""
+    return format_spans(join_spans(texts, loss_mask))
+
+
+def join_spans(texts: Iterable[str], loss_mask: Iterable[bool]) -> list[Span]:
+    """Joins neighboring tokens that all carry loss, or all do not. texts: the text of each token."""
     groups = groupby(zip(texts, loss_mask, strict=True), key=lambda token: token[1])
-    joined = [(has_loss, "".join(text for text, _ in group)) for has_loss, group in groups]
-    return "".join(f"⟦{text}⟧" if has_loss else text for has_loss, text in joined)
+    return [("".join(text for text, _ in group), bool(has_loss)) for has_loss, group in groups]
+
+
+def format_spans(spans: Iterable[Span]) -> str:
+    """Returns a text with brackets around the spans that carry loss."""
+    return "".join(f"⟦{text}⟧" if has_loss else text for text, has_loss in spans)
 
 
 def decode_tokens(tokenizer: "PreTrainedTokenizerFast", ids: Sequence[int]) -> Iterator[str]:

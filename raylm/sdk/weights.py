@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
-    from raylm.config.draft import DistillDraftConfig
     from raylm.config.load import Overrides
+    from raylm.config.speculative import DistillDraftConfig
     from raylm.config.vocabulary import VocabularyConfig
     from raylm.weights.draft_training import DistillResult
     from raylm.weights.gguf_export import GgufResult
@@ -180,7 +180,7 @@ def distill_draft(
         result = raylm.distill_draft({"model": "runs/mine", "data": "prompts.jsonl", "output": "draft"})
         print(result.speed_up)
     """
-    from raylm.config.draft import DistillDraftConfig
+    from raylm.config.speculative import DistillDraftConfig
     from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.draft import DistillDraftConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
+from raylm.config.speculative import DistillDraftConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompt_encoder import PromptEncoder

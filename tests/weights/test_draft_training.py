@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import raylm
-from raylm.config.draft import DistillDraftConfig
 from raylm.config.load import load_config
+from raylm.config.speculative import DistillDraftConfig
 from raylm.data.batching.sampler import PackingOptions, plan_run
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.weights.draft_training import _choose_seq_len, _make_train_config, split_held_out

@@ -1,0 +1,46 @@
+// Helpers of all scripts. Text of rows and completions is only ever added as text nodes.
+
+// Returns a new element. Children are nodes or text.
+function create(tag, properties = {}, ...children) {
+  const element = Object.assign(document.createElement(tag), properties)
+  element.append(...children)
+  return element
+}
+
+// The bearer token of all requests: an API key of `raylm serve`, or the token of `raylm ui`.
+const credentials = {token: ""}
+
+class RequestError extends Error {
+  constructor(message, status) {
+    super(message)
+    this.status = status
+  }
+}
+
+// Sends a request to the page's server, and returns the response. Throws RequestError with the server's message.
+// path: relative, because the page can have a route prefix. options: those of fetch, and `json` for a JSON body.
+async function call(path, {json, ...options} = {}) {
+  const headers = {}
+  if (credentials.token) headers.authorization = `Bearer ${credentials.token}`
+  if (json !== undefined) {
+    headers["content-type"] = "application/json"
+    options = {method: "POST", body: JSON.stringify(json), ...options}
+  }
+  const response = await fetch(path, {headers, ...options})
+  if (response.ok) return response
+  const body = await response.json().catch(() => ({}))
+  throw new RequestError(body.error?.message ?? `The server responded with status ${response.status}.`, response.status)
+}
+
+// Replaces the content of an element by HTML that the server has rendered, or by the message of the error.
+async function showFragment(element, path, options) {
+  try {
+    element.innerHTML = await (await call(path, options)).text()
+  } catch (error) {
+    if (error.name !== "AbortError") showError(element, error)
+  }
+}
+
+function showError(element, error) {
+  element.replaceChildren(create("p", {className: "error", role: "alert"}, error.message))
+}

@@ -1,0 +1,83 @@
+"""Renders Jinja templates to parts of a page, and to complete documents."""
+
+import base64
+import hashlib
+import json
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raylm.utils.formatting import format_duration
+
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
+_PACKAGE = Path(__file__).parents[1]
+
+
+def render(template: str, /, **variables: object) -> str:
+    """Returns the HTML of a template. template: its path below raylm/, such as `ui/views/runs.html.jinja`."""
+    return _create_environment().get_template(template).render(variables)
+
+
+def render_document(title: str, body: str, *, scripts: Sequence[str] = (), library: str = "", is_served: bool) -> str:
+    """Returns a complete page.
+
+    body: a result of `render`.
+    scripts: paths below raylm/. They become one module after pages/common.js, so they share their top-level names.
+    library: source of a script that runs first.
+    is_served: whether the page may send requests to its server, and load scripts from it.
+    """
+    module = "\n".join((_PACKAGE / path).read_text(encoding="utf-8") for path in ("pages/common.js", *scripts))
+    server = "'self'" if is_served else ""
+    policy = {
+        "default-src": "'none'",
+        "base-uri": "'none'",
+        "form-action": "'none'",
+        "img-src": "data: blob:",
+        "style-src": "'unsafe-inline'",  # Plotly writes styles
+        "script-src": " ".join([*(_hash_script(script) for script in (library, module) if script), server]),
+        "connect-src": server or "'none'",
+    }
+    return render(
+        "pages/document.html.jinja",
+        title=title,
+        body=body,
+        policy="; ".join(f"{name} {sources}".strip() for name, sources in policy.items()),
+        style=(_PACKAGE / "pages/style.css").read_text(encoding="utf-8"),
+        library=library,
+        module=module,
+    )
+
+
+def format_cell(value: object) -> str:
+    """Formats a value for a table: floats with four digits, integers as `1,156`, None as an empty string."""
+    if isinstance(value, float):
+        return f"{value:,.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:.4g}"
+    if isinstance(value, int) and not isinstance(value, bool):
+        return f"{value:,}"
+    if isinstance(value, dict | list | tuple | bool):
+        return json.dumps(value, ensure_ascii=False)
+    return "" if value is None else str(value)
+
+
+def _hash_script(source: str) -> str:
+    """Returns the entry of a content security policy that allows an inline script."""
+    return f"'sha256-{base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()}'"
+
+
+@cache
+def _create_environment() -> "Environment":
+    from jinja2 import ChainableUndefined, Environment, FileSystemLoader
+
+    environment = Environment(
+        loader=FileSystemLoader(_PACKAGE),
+        autoescape=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        undefined=ChainableUndefined,  # an unfinished run has no values for some variables
+    )
+    environment.filters["text"] = format_cell
+    environment.filters["duration"] = format_duration
+    return environment

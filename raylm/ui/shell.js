@@ -1,0 +1,92 @@
+// The token and the navigation of `raylm ui`. The address `#/NAME?QUERY` shows the HTML of `views/NAME?QUERY`.
+//
+// While a view has elements with `data-live` and an id, it is requested again, and those that have changed are replaced.
+// A button with `data-post="PATH"` sends a POST request, and updates the view.
+
+const REFRESH_MS = 3000
+const TOKEN_KEY = `raylm.token:${location.pathname}`
+const view = document.getElementById("view")
+const login = document.getElementById("login")
+const connection = document.getElementById("connection")
+let visit = new AbortController()
+
+function setToken(token) {
+  credentials.token = token
+  localStorage.setItem(TOKEN_KEY, token)
+}
+
+// Returns the HTML of the current address as a fragment. Live elements remember their HTML as it was sent.
+async function fetchView(signal) {
+  const response = await call(`views/${location.hash.slice(2)}`, {signal})
+  const {content} = create("template", {innerHTML: await response.text()})
+  for (const element of content.querySelectorAll("[data-live]")) element.sentHtml = element.outerHTML
+  return content
+}
+
+async function navigate() {
+  // The token is in the fragment of the address, which a browser never sends, so no proxy can log it.
+  const token = new URLSearchParams(location.hash.slice(1)).get("token")
+  if (token) setToken(token)
+  if (!/^#\/[a-z-]+(\?|$)/.test(location.hash)) history.replaceState(null, "", "#/runs")
+  visit.abort()
+  visit = new AbortController()
+  const {signal} = visit
+  const section = /^#\/(new|chat)\b/.exec(location.hash)?.[0] ?? "#/runs"
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === section ? "page" : null
+  connection.hidden = true
+  login.hidden = true
+  try {
+    view.replaceChildren(await fetchView(signal))
+    document.title = `${view.querySelector("h1")?.textContent ?? ""} · raylm`
+    scrollTo(0, 0)
+  } catch (error) {
+    if (signal.aborted) return
+    showError(view, error)
+    login.hidden = error.status !== 401
+    if (error.status === 401 && !credentials.token) view.replaceChildren()
+  }
+  while (view.querySelector("[data-live]")) {
+    await new Promise(resolve => setTimeout(resolve, REFRESH_MS))
+    if (signal.aborted) return
+    if (!document.hidden) await refresh(signal)
+  }
+}
+
+async function refresh(signal) {
+  try {
+    const content = await fetchView(signal)
+    for (const element of view.querySelectorAll("[data-live]")) {
+      const latest = content.getElementById(element.id)
+      if (latest && latest.sentHtml !== element.sentHtml) element.replaceWith(latest)
+    }
+    connection.hidden = true
+    view.dispatchEvent(new Event("refresh", {bubbles: true}))
+  } catch (error) {
+    if (signal.aborted) return
+    connection.textContent = `This page is not up to date: ${error.message}`
+    connection.hidden = false
+  }
+}
+
+view.addEventListener("click", async event => {
+  const button = event.target.closest("button[data-post]")
+  if (!button) return
+  button.disabled = true
+  try {
+    await call(button.dataset.post, {method: "POST"})
+    await refresh(visit.signal)
+  } catch (error) {
+    button.after(create("p", {className: "error", role: "alert"}, error.message))
+  }
+  button.disabled = false
+})
+
+login.addEventListener("submit", event => {
+  event.preventDefault()
+  setToken(event.target.token.value.trim())
+  navigate()
+})
+
+credentials.token = localStorage.getItem(TOKEN_KEY) ?? ""
+addEventListener("hashchange", navigate)
+navigate()
