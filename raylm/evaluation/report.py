@@ -1,4 +1,4 @@
-"""Results of evaluations: reads them from files, compares two models, and shows both in a table and a page."""
+"""Results of evaluations: reads them from files, compares two models, and shows both in a table."""
 
 import json
 import math
@@ -20,7 +20,6 @@ from raylm.evaluation.statistics import (
     estimate_metric,
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.runs.reports.html import write_page
 from raylm.utils.formatting import align_columns, join_names
 
 Results = Mapping[str, Sequence[Line]]
@@ -270,10 +269,11 @@ def format_metric(metric: str, value: float, *, sign: str = "") -> str:
 
 def format_results(results: Sequence[TaskResult], unused: Unused) -> str:
     """Returns the table for a terminal, and lines about rows that were not complete or not used."""
-    return "\n".join([*align_columns(build_results_table(results)), *_format_notes(results, unused)])
+    return "\n".join([*align_columns(build_results_table(results)), *format_notes(results, unused)])
 
 
-def _format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
+def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
+    """Returns sentences about rows that were not complete or not used, and about missing verdicts."""
     lines = []
     for task, notes in {result.task: result.notes for result in results}.items():
         for model, counts in notes.items():
@@ -283,20 +283,6 @@ def _format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     for task, models in unused.items():
         lines += [f"{task}, {model}: {rows.describe('row')}" for model, groups in models.items() for rows in groups]
     return lines + _explain_verdicts(results)
-
-
-def write_evaluation_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
-    """Writes report.html with the table and the answers. Returns its path."""
-    headings, *rows = build_results_table(results)
-    return write_page(
-        folder,
-        Path(__file__).with_name("report.html.jinja"),
-        {},
-        names=list(models),
-        rows=[dict(zip(headings, cells, strict=True)) for cells in rows],
-        notes=_format_notes(results, find_unused(models)),
-        answers=collect_answers(models),
-    )
 
 
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:

@@ -39,6 +39,7 @@ from raylm.evaluation.generative import (
 )
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
@@ -49,7 +50,6 @@ from raylm.evaluation.report import (
     format_results,
     read_results,
     summarize_results,
-    write_evaluation_report,
 )
 from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows

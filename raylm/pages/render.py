@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_duration
 
 if TYPE_CHECKING:
@@ -49,6 +50,23 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
         library=library,
         module=module,
     )
+
+
+def write_report(folder: Path, title: str, body: str, *, has_charts: bool = False) -> Path:
+    """Writes report.html, one file that loads nothing, and returns its path. body: a result of `render`."""
+    scripts = ["pages/charts.js"] if has_charts else []
+    library = read_chart_library() if has_charts else ""
+    page = render_document(title, f"<main>\n{body}</main>", scripts=scripts, library=library, is_served=False)
+    write_atomically(folder / "report.html", page)
+    return folder / "report.html"
+
+
+@cache
+def read_chart_library() -> str:
+    """Returns the source of plotly.js, which is part of the Python package."""
+    from plotly.offline import get_plotlyjs
+
+    return get_plotlyjs()
 
 
 def format_cell(value: object) -> str:

@@ -150,7 +150,7 @@ _NAMES = (
     REJECTED_EVAL_FILE,
     REJECTED_FILE,
     SUMMARY_FILE,
-    "curves.png",
+    "curves.png",  # of earlier versions
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",

@@ -89,7 +89,14 @@ class SweepController:
         self.error: Exception | None = None
         """Error of the searcher or scheduler. It stops the sweep, and is raised after the trials have stopped."""
         folder = make_job_paths_relative(self.state.folder or os.getcwd())
-        journal.write("attempt", format=FORMAT, folder=folder, until=trial_configs.until, has_method_rates=True)
+        journal.write(
+            "attempt",
+            format=FORMAT,
+            folder=folder,
+            until=trial_configs.until,
+            metric=trial_configs.metric,
+            has_method_rates=True,
+        )
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         """Ray Tune pickles its stopper, which refers to the controller. It is never unpickled, so a placeholder is

@@ -104,6 +104,8 @@ class SweepState:
     seconds: float = 0.0
     folder: str = ""
     until: float = 0.0
+    metric: str = ""
+    """Metric by which trials are compared. Empty for a sweep from a version that did not record it."""
     has_method_rates: bool = False
     """False for a sweep from a version whose default and suggested learning rates were the same for all methods."""
     events: list[TrialEvent] = field(default_factory=list)
@@ -238,6 +240,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
         end_attempt(state)
         state.folder = state.folder or details["folder"]
         state.until = state.until or details.get("until", 0.0)
+        state.metric = details.get("metric", "")
         state.has_method_rates = details.get("has_method_rates", False)
     elif event == "trial":
         state.trials[details["number"]] = Trial(**details)

@@ -49,6 +49,11 @@ def compute_data_key(config: TrainConfig) -> str:
     return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
 
 
+def locate_trial(sweep_dir: Path, number: int) -> Path:
+    """Returns the run directory of a trial."""
+    return sweep_dir / TRIALS_FOLDER / f"{number:04d}"
+
+
 def inline_base(config: SweepConfig) -> SweepConfig:
     """Returns the configuration with the content of the base file, which may change later, and with the date of all
     trials. Raises ConfigError."""
@@ -184,7 +189,7 @@ class TrialConfigs:
 
     def trial_dir(self, number: int) -> Path:
         """Returns the run directory of a trial."""
-        return self.sweep_dir / TRIALS_FOLDER / f"{number:04d}"
+        return locate_trial(self.sweep_dir, number)
 
     def get_report_interval(self, config: TrainConfig) -> int | None:
         """Returns the steps between reports. Each of these steps has the metric and a checkpoint. None means a single

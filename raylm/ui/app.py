@@ -5,11 +5,12 @@ from fastapi.responses import HTMLResponse, Response
 
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
-from raylm.pages.render import render, render_document
+from raylm.pages.render import read_chart_library, render, render_document
 from raylm.serving.middleware.asgi import make_error_body
 from raylm.ui.folder import NotFoundError
+from raylm.ui.views import routes as views
 
-_SCRIPTS = ("ui/shell.js",)
+_SCRIPTS = ("pages/charts.js", "ui/views/views.js", "ui/shell.js")
 
 
 def create_app(config: UiConfig) -> FastAPI:
@@ -23,6 +24,11 @@ def create_app(config: UiConfig) -> FastAPI:
     def show_page() -> HTMLResponse:
         return HTMLResponse(page)
 
+    @app.get("/plotly.min.js", include_in_schema=False)
+    def send_chart_library() -> Response:
+        return Response(read_chart_library(), media_type="text/javascript", headers={"cache-control": "max-age=86400"})
+
+    app.include_router(views.create_router(config))
     return app
 
 

@@ -39,7 +39,8 @@ def lock_file(path: Path, *, wait_s: float = 0.0) -> IO[str]:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             break
         except BlockingIOError:
-            if time.monotonic() < deadline:
+            # `is_locked` holds a shared lock for a moment, and `raylm ui` calls it every few seconds.
+            if time.monotonic() < deadline or not is_locked(path):
                 time.sleep(_POLL_S)
                 continue
             file.seek(0)

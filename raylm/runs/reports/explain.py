@@ -9,7 +9,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -18,7 +18,7 @@ import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
-from raylm.data.preview import decode_tokens, mark_trained
+from raylm.data.preview import Span, decode_tokens, format_spans, join_spans
 from raylm.data.sources.copies import find_digest
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow, read_rows
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
 """The end of the location of a row (data/sources/readers.py)."""
+_CHANGED = ("(the file has changed: this row had other tokens)", False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +68,8 @@ class ExplainedRow:
     """Number of rows with the same tokens."""
     reward: float | None = None
     """Reward of a rollout. None if it has none."""
+    spans: Sequence[Span] = field(default=(), repr=False)
+    """The parts of `text` without the marks, each with whether it is trained."""
 
 
 def explain_run(
@@ -98,6 +101,8 @@ def explain_run(
         explained = _explain_rollouts(_read_rollouts(folder, records), step, row, count)
     else:
         explained = _explain_rows(run, config, records, step, row, count)
+    if not explained and row is None:
+        raise RunDirError(str(run_dir), "has no record of these rows.")
     if not explained:
         raise DataError(str(row), "was not trained.", f"See rejected.jsonl and data.json in {run_dir}.")
     return explained
@@ -123,20 +128,16 @@ def _explain_rows(
         outliers = find_outlier_rows(records, count)
         chosen = np.array([outlier.record for outlier in outliers])
         copies = [outlier.copies for outlier in outliers]
-    texts = _read_texts(config, paths, chosen["row"])
-    return [
-        ExplainedRow(
-            step=int(record["step"]),
-            row=name,
-            loss=float(record["loss"]),
-            text=texts.get(record["row"].tobytes(), "(the file has changed: this row had other tokens)"),
-            copies=number,
-        )
-        for record, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False)
-    ]
+    spans_by_row = _read_spans(config, paths, chosen["row"])
+    explained = []
+    for record, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False):
+        spans = spans_by_row.get(record["row"].tobytes(), [_CHANGED])
+        loss = float(record["loss"])
+        explained.append(ExplainedRow(int(record["step"]), name, loss, format_spans(spans), number, spans=spans))
+    return explained
 
 
-def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, str]:
+def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, list[Span]]:
     """Reads and tokenizes rows again. Returns their texts by their records, if the tokens are still the same."""
     model = config.model
     source = TokenizerSource(
@@ -144,7 +145,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     )
     files = list_files(config.data.train)
     tokenizer = source.load()
-    texts = dict[bytes, str]()
+    texts = dict[bytes, list[Span]]()
     encoder = build_row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
         wanted = rows[[_is_same_file(paths[file_number], name) for file_number in rows["file"]]]
@@ -152,7 +153,7 @@ def _read_texts(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
         for line in encoder.tokenize(build_raw_table(number, raw_rows)).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
                 if origin["digest"] == line["digest"] % 2**32:
-                    texts[origin.tobytes()] = _format_tokens(line, tokenizer)
+                    texts[origin.tobytes()] = _decode_spans(line, tokenizer)
     return texts
 
 
@@ -179,14 +180,16 @@ def _read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
     return rows
 
 
-def _format_tokens(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") -> str:
-    """Returns the text of a tokenized row, with marks around the trained tokens. A pair has two sequences."""
+def _decode_spans(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") -> list[Span]:
+    """Returns the text of a tokenized row. A pair has two sequences."""
     parts = [slice(line["first"] or None)]
     if line["kind"] == PAIRS:
         parts.append(slice(line["first"], None))
-    return "\n".join(
-        mark_trained(decode_tokens(tokenizer, line["input_ids"][part]), line["loss_mask"][part]) for part in parts
-    )
+    spans: list[Span] = []
+    for part in parts:
+        texts = decode_tokens(tokenizer, line["input_ids"][part])
+        spans += [("\n", False), *join_spans(texts, line["loss_mask"][part])]
+    return spans[1:]
 
 
 def _matches_file(name: str, path: str) -> bool:
@@ -212,11 +215,13 @@ def _read_rollouts(folder: Path, records: np.ndarray) -> list[_RecordedRollout]:
     rollouts = []
     for line in _iterate_rollout_rows(folder):
         path, _, number = _ROW.sub(_format_row_number, line["location"]).rpartition(":")
+        spans = [(f"{extract_prompt_text(line['prompt'])}\n", False), (line["text"], True)]
         explained = ExplainedRow(
             step=line["step"] + 1,
             row=f"{path.rpartition('/')[2]}:{number}",
             loss=losses.get((line["step"], line["number"])),
-            text=f"{_extract_prompt_text(line['prompt'])}\n⟦{line['text']}⟧",
+            text=format_spans(spans),
+            spans=spans,
             reward=line["reward"] if math.isfinite(line["reward"]) else None,
         )
         rollouts.append(_RecordedRollout(path, int(number), explained))
@@ -267,6 +272,7 @@ def _format_row_number(match: re.Match[str]) -> str:
     return f":{max(int(match[2] or 0), int(match[1] or -1) + 1)}"
 
 
-def _extract_prompt_text(row: str) -> str:
+def extract_prompt_text(row: str) -> str:
+    """Returns the last message of a prompt. row: the column `prompt` of a generation batch."""
     prompt = json.loads(row)["prompt"]
     return prompt if isinstance(prompt, str) else str(prompt[-1]["content"])

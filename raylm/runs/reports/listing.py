@@ -10,11 +10,11 @@ from raylm.config.base import flatten
 from raylm.errors import ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import derive_model_name
-from raylm.runs.metrics import EVENTS_FILE, read_events, read_latest_metrics
-from raylm.runs.reports.run_report import LAST_PHASES
-from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.runs.metrics import EVENTS_FILE, read_events
+from raylm.runs.reports.curves import read_series
+from raylm.runs.reports.overview import find_last_step, find_state, select_latest
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.formatting import align_columns, format_value, join_names
-from raylm.utils.locks import is_locked
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
         is_unknown = value is None or value != value
         return is_unknown, 0 if is_unknown else value
 
-    return sorted((_summarize_run(run, folder) for run in runs), key=sort_key)
+    return sorted((summarize_run(run, folder) for run in runs), key=sort_key)
 
 
 def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
@@ -135,8 +135,10 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
     return lines
 
 
-def _summarize_run(run: Path, folder: Path) -> RunSummary:
-    metrics = read_latest_metrics(run)
+def summarize_run(run: Path, folder: Path) -> RunSummary:
+    """Returns the line of a run in `folder`. Raises RunDirError."""
+    series = read_series(run)
+    metrics = select_latest(series)
     events = read_events(run)
     config = _read_settings(run)
     names = [PurePath(source["path"]).name for source in config["data"]["train"]]
@@ -149,11 +151,11 @@ def _summarize_run(run: Path, folder: Path) -> RunSummary:
         run=str(run.relative_to(folder)) if run != folder else run.name,
         run_dir=str(run),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
-        state=_describe_state(run, events[-1]["phase"] if events else "starting"),
+        state=_describe_state(run, events),
         objective=config["objective"]["name"],
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
         model=config["model"]["path"],
-        step=int(metrics.get("step", 0)),
+        step=find_last_step(series),
         train_loss=metrics.get("train/loss"),
         eval_loss=metrics.get("eval/loss"),
         accuracy=metrics.get("eval/accuracy", metrics.get("train/accuracy")),
@@ -174,11 +176,9 @@ def _find_export(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None
     return uri if "://" in uri else None
 
 
-def _describe_state(run: Path, phase: str) -> str:
-    if phase in LAST_PHASES or is_locked(run / MARKER):
-        return phase
-    state = "failed" if RunDir(run).failure.is_file() else "interrupted"
-    return f"{state} ({phase})"
+def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:
+    state = find_state(run, events)
+    return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted") else state.phase
 
 
 def _read_settings(run: Path) -> dict[str, Any]:

@@ -1,0 +1,72 @@
+"""The page of an evaluation: report.html, and report.json, from which `raylm ui` shows the same."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from raylm.errors import DataError
+from raylm.evaluation.report import Results, TaskResult, build_results_table, collect_answers, find_unused, format_notes
+from raylm.pages.render import render, write_report
+from raylm.utils.files import write_atomically
+
+REPORT_DATA_FILE = "report.json"
+TEMPLATE = "evaluation/report.html.jinja"
+
+
+@dataclass(frozen=True, slots=True)
+class ShownAnswers:
+    """The answers to a question. texts: `expected` or the name of a model -> its answer."""
+
+    question: str
+    texts: dict[str, str]
+    change: str
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationReport:
+    """All that the page shows, so it needs no other folder, whose results a later evaluation may replace.
+
+    models: their names, the new model last.
+    table: see `build_results_table`.
+    verdicts: one for each row of the table below the headings.
+    answers: task -> its questions, the largest changes first.
+    """
+
+    models: list[str]
+    table: list[list[str]]
+    verdicts: list[str]
+    notes: list[str]
+    answers: dict[str, list[ShownAnswers]]
+
+
+_JSON = TypeAdapter(EvaluationReport)
+
+
+def write_evaluation_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
+    """Writes report.json and report.html with the table and the answers. Returns the path of the page."""
+    report = EvaluationReport(
+        models=list(models),
+        table=build_results_table(results),
+        verdicts=[result.verdict for result in results],
+        notes=format_notes(results, find_unused(models)),
+        answers={task: [_split_cells(cells) for cells in rows] for task, rows in collect_answers(models).items()},
+    )
+    write_atomically(folder / REPORT_DATA_FILE, _JSON.dump_json(report))
+    return write_report(folder, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
+
+
+def read_evaluation_report(folder: Path) -> EvaluationReport:
+    """Returns the report in the folder of a model's results. Raises DataError."""
+    try:
+        return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
+    except (OSError, ValidationError):
+        raise DataError(str(folder), "has no report of `raylm evaluate`.", "Run the evaluation again.") from None
+
+
+def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:
+    texts = {heading: text for heading, text in cells.items() if heading not in ("question", "change")}
+    if not texts.get("expected"):
+        texts.pop("expected", None)
+    return ShownAnswers(cells["question"], texts, cells.get("change", ""))

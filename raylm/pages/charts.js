@@ -1,0 +1,192 @@
+// <raylm-curves>: charts of metrics over steps, with hover, smoothing, and a zoom that all of them share.
+//
+// data-panels: the charts as JSON (runs/reports/curves.py).
+// data-src: instead, their URL. It is requested again after a zoom, and after a "refresh" event.
+// A click on a point sends the event "pickstep" with its run and step.
+
+const NUM_COLORS = 10  // --color-N in style.css
+const MAX_MARKED_POINTS = 40
+
+let plotlyLoaded
+function loadPlotly() {
+  plotlyLoaded ??= window.Plotly ? Promise.resolve() : new Promise((onload, reject) => {
+    const onerror = () => {
+      plotlyLoaded = undefined
+      reject(new Error("The chart library could not be loaded."))
+    }
+    document.head.append(create("script", {src: "plotly.min.js", onload, onerror}))
+  })
+  return plotlyLoaded
+}
+
+// Returns the color of a CSS variable, as Plotly needs it.
+function resolveColor(variable) {
+  const probe = document.body.appendChild(create("span", {style: `color: var(${variable})`}))
+  const {color} = getComputedStyle(probe)
+  probe.remove()
+  return color
+}
+
+// Plotly reads a few HTML tags in names, links among them.
+const escapeForPlotly = text => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;")
+
+// Returns the exponential moving average with bias correction, as in TensorBoard.
+function smooth(values, weight) {
+  let sum = 0
+  let total = 0
+  return values.map(value => {
+    if (value === null) return null
+    sum = weight * sum + value
+    total = weight * total + 1
+    return sum / total
+  })
+}
+
+class Curves extends HTMLElement {
+  #panels = []
+  #sentJson = ""
+  #range = null
+  #charts = new Map()
+  #request = null
+  #connection = null
+
+  connectedCallback() {
+    this.#connection = new AbortController()
+    const {signal} = this.#connection
+    this.addEventListener("input", () => this.#draw(), {signal})
+    this.querySelector("[name=reset]").addEventListener("click", () => this.#zoom(null), {signal})
+    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#draw(), {signal})
+    document.addEventListener("refresh", () => this.#request || this.#load(), {signal})
+    this.firstDraw = this.#load()
+  }
+
+  disconnectedCallback() {
+    this.#connection.abort()
+    this.#request?.abort()
+    for (const chart of this.#charts.values()) Plotly.purge(chart)
+  }
+
+  async #load() {
+    this.#request?.abort()
+    const request = this.#request = new AbortController()
+    const status = this.querySelector("[role=status]")
+    try {
+      const [json] = await Promise.all([this.dataset.panels ?? this.#fetch(request.signal), loadPlotly()])
+      if (request.signal.aborted) return
+      status.replaceChildren(json === "[]" ? "No step has been logged yet." : "")
+      if (json === this.#sentJson) return
+      this.#sentJson = json
+      this.#panels = JSON.parse(json)
+      await this.#draw()
+    } catch (error) {
+      if (!request.signal.aborted) showError(status, error)
+    } finally {
+      if (this.#request === request) this.#request = null
+    }
+  }
+
+  async #fetch(signal) {
+    const range = this.#range ? `&first=${Math.floor(this.#range[0])}&last=${Math.ceil(this.#range[1])}` : ""
+    return (await call(this.dataset.src + range, {signal})).text()
+  }
+
+  #zoom(range) {
+    this.#range = range
+    this.querySelector("[name=reset]").disabled = !range
+    this.#draw()
+    this.#load()
+  }
+
+  async #draw() {
+    const weight = this.querySelector("[name=smoothing]").valueAsNumber
+    const isLogarithmic = this.querySelector("[name=log]").checked
+    this.querySelector("output").value = weight.toFixed(2)
+    const titles = this.#panels.map(panel => panel.title)
+    if (titles.join() !== [...this.#charts.keys()].join()) this.#createCharts(titles)
+    for (const panel of this.#panels) {
+      const chart = this.#charts.get(panel.title)
+      if (!chart?.isConnected) return
+      const isNew = !chart.on
+      const traces = panel.curves.flatMap(curve => buildTraces(curve, panel.is_noisy ? weight : 0))
+      const layout = buildLayout(panel, this.#range, isLogarithmic)
+      await Plotly.react(chart, traces, layout, {displayModeBar: false, responsive: true, showTips: false, doubleClick: "autosize"})
+      if (isNew) this.#listen(chart)
+      await new Promise(resolve => setTimeout(resolve))  // the first chart appears before the others are drawn
+    }
+  }
+
+  #createCharts(titles) {
+    for (const chart of this.#charts.values()) Plotly.purge(chart)
+    this.#charts = new Map(titles.map(title => [title, create("div", {className: "chart"})]))
+    const cards = titles.map(title => create("figure", {className: "card"}, create("figcaption", {}, title), this.#charts.get(title)))
+    this.querySelector(".charts").replaceChildren(...cards)
+  }
+
+  #listen(chart) {
+    chart.on("plotly_relayout", change => {
+      if (change["xaxis.autorange"]) this.#zoom(null)
+      else if ("xaxis.range[0]" in change) this.#zoom([change["xaxis.range[0]"], change["xaxis.range[1]"]])
+    })
+    chart.on("plotly_click", ({points: [point]}) => {
+      this.dispatchEvent(new CustomEvent("pickstep", {bubbles: true, detail: {run: point.data.meta, step: point.x}}))
+    })
+  }
+}
+
+// Returns the line of a curve, its smoothed line, and marks where it is not finite.
+function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps, values, means}}, weight) {
+  const color = resolveColor(`--color-${colorNumber % NUM_COLORS}`)
+  const isSmoothed = weight > 0 && !is_evaluation && steps.length > 1
+  const shared = {x: steps, name: escapeForPlotly(name), meta: run, legendgroup: name, mode: "lines"}
+  const traces = [{
+    ...shared,
+    y: values,
+    mode: steps.length <= MAX_MARKED_POINTS ? "lines+markers" : "lines",
+    line: {color, width: 1.5, dash: is_evaluation ? "dot" : "solid"},
+    marker: {size: is_evaluation ? 7 : 4},
+    opacity: isSmoothed ? 0.3 : 1,
+    showlegend: !isSmoothed,
+    hovertemplate: "%{fullData.name}<br>step %{x:,}: <b>%{y:.4~g}</b><extra></extra>",
+  }]
+  if (isSmoothed) {
+    traces.push({...shared, y: smooth(means.length ? means : values, weight), line: {color, width: 2}, hoverinfo: "skip"})
+  }
+  const gaps = steps.filter((_, index) => values[index] === null)
+  if (gaps.length) {
+    traces.push({
+      ...shared,
+      x: gaps,
+      y: gaps.map(() => Math.max(0, ...values)),
+      mode: "markers",
+      marker: {color: resolveColor("--bad"), symbol: "x", size: 9},
+      showlegend: false,
+      hovertemplate: "%{fullData.name}<br>step %{x:,}: <b>not finite</b><extra></extra>",
+    })
+  }
+  return traces
+}
+
+function buildLayout(panel, range, isLogarithmic) {
+  const [text, muted, grid, card] = ["--text", "--muted", "--line", "--card"].map(resolveColor)
+  const axis = {gridcolor: grid, linecolor: grid, zeroline: false, automargin: true}
+  const lastStep = Math.max(...panel.curves.map(curve => curve.line.steps.at(-1) ?? 0))
+  const hasFewSteps = (range ? range[1] - range[0] : lastStep) < 8
+  const hasOneRun = new Set(panel.curves.map(curve => curve.run)).size === 1
+  return {
+    margin: {l: 8, r: 12, t: 8, b: 8},
+    font: {family: "system-ui, sans-serif", size: 11, color: muted},
+    paper_bgcolor: card,
+    plot_bgcolor: card,
+    xaxis: {...axis, title: {text: "step", standoff: 4}, showgrid: false, showline: true, dtick: hasFewSteps ? 1 : undefined, range: range?.slice(), autorange: !range},
+    yaxis: {...axis, type: isLogarithmic ? "log" : "linear", tickformat: ",.4~g", fixedrange: true, ticksuffix: " ", minorloglabels: "complete"},
+    showlegend: hasOneRun && panel.curves.length > 1,
+    legend: {orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "bottom", uirevision: "keep"},
+    // The nearest point in both directions, so that the tip of a spike can be hit among thousands of steps.
+    hovermode: "closest",
+    hoverdistance: 80,
+    hoverlabel: {bgcolor: card, bordercolor: muted, font: {color: text}},
+    dragmode: matchMedia("(pointer: coarse)").matches ? false : "zoom",  // a finger scrolls the page
+  }
+}
+
+customElements.define("raylm-curves", Curves)

@@ -1,0 +1,52 @@
+"""The data of charts, which charts.js draws with Plotly."""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+MAX_POINTS = 1500
+"""Maximum number of points of a line. A chart is at most about half as many pixels wide."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChartLine:
+    """Points of a line. JSON has no NaN, so values that are not finite are None.
+
+    means: for each point, the mean of the values that it stands for; empty if no point was omitted. Smoothing uses
+        them, because the points are the extremes.
+    """
+
+    steps: list[int]
+    values: list[float | None]
+    means: list[float | None]
+
+
+def thin_line(steps: np.ndarray, values: np.ndarray, max_points: int = MAX_POINTS) -> ChartLine:
+    """Returns at most `max_points` of the points, without losing a spike.
+
+    Each group of neighboring points keeps its minimum, its maximum, and its first value that is not finite. The first
+    and the last point stay too. steps: (n,) int64, ascending. values: (n,) float64.
+    """
+    if len(values) <= max_points:
+        return ChartLine(steps.tolist(), _round(values), [])
+    size = math.ceil(len(values) / ((max_points - 2) // 3))
+    starts = np.arange(0, len(values), size)
+    is_finite = np.isfinite(values)
+
+    def group(array: np.ndarray, padding: float) -> np.ndarray:
+        return np.pad(array, (0, -len(array) % size), constant_values=padding).reshape(-1, size)
+
+    minima = starts + group(np.where(is_finite, values, np.inf), np.inf).argmin(axis=1)
+    maxima = starts + group(np.where(is_finite, values, -np.inf), -np.inf).argmax(axis=1)
+    is_gap = group(~is_finite, False)
+    gaps = (starts + is_gap.argmax(axis=1))[is_gap.any(axis=1)]
+    kept = np.unique(np.concatenate([[0, len(values) - 1], minima, maxima, gaps]))
+    counts = group(is_finite, False).sum(axis=1)
+    sums = group(np.where(is_finite, values, 0), 0).sum(axis=1)
+    means = np.divide(sums, counts, out=np.full(len(sums), np.nan), where=counts > 0)
+    return ChartLine(steps[kept].tolist(), _round(values[kept]), _round(means[kept // size]))
+
+
+def _round(values: np.ndarray) -> list[float | None]:
+    return [float(f"{value:.6g}") if math.isfinite(value) else None for value in values.tolist()]

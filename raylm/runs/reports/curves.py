@@ -1,0 +1,120 @@
+"""The metrics of runs as arrays, and the charts that show them."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.json
+
+from raylm.errors import RunDirError
+from raylm.pages.charts import ChartLine, thin_line
+from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE
+
+_PANELS = {
+    "reward": r"(train|eval)/reward",
+    "length of completions (tokens)": r"(train|eval)/completions/mean_length",
+    "fraction of completions or prompts": r"train/(completions/clipped_ratio|unscored|frac_reward_zero_std)",
+    "accuracy": r"(train|eval)/accuracy",
+    "loss": r"(train|eval|eval/[^/]+)/loss",
+    "rewards": r"(train|eval)/rewards/(chosen|rejected)",
+    "KL divergence": r"(train|eval)/kl",
+    "balancing loss of the routers": r"train/router_aux_loss",
+    "gradient norm (before clipping)": r"train/grad_norm",
+    "learning rate": r"train/learning_rate",
+    "tokens per second": r"train/tokens_per_second",
+    "memory (GiB)": r"memory/(device_peak|host)_gib",
+}
+"""Title of a chart -> its metrics. The most important ones of each objective are first."""
+_SMOOTH_PANELS = ("learning rate", "memory (GiB)")
+
+
+@dataclass(frozen=True, slots=True)
+class Series:
+    """The values of a metric. steps: (n,) int64, ascending. values: (n,) float64."""
+
+    steps: np.ndarray
+    values: np.ndarray
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """A metric of a run in a chart. color: a number, which is that of the run if there are several runs."""
+
+    name: str
+    run: str
+    color: int
+    is_evaluation: bool
+    line: ChartLine
+
+
+@dataclass(frozen=True, slots=True)
+class Panel:
+    """A chart. is_noisy: whether smoothing applies to it."""
+
+    title: str
+    is_noisy: bool
+    curves: list[Curve]
+
+
+def read_series(run_dir: Path) -> dict[str, Series]:
+    """Returns each metric of metrics.jsonl. Raises RunDirError if a complete line is damaged.
+
+    Arrow reads the file several times as fast as `read_metrics`, which matters for a page that follows a long run.
+    """
+    path = run_dir / METRICS_FILE
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        return {}
+    size = content.rfind(b"\n") + 1  # the run may be writing the last line
+    if not size:
+        return {}
+    try:
+        table = pyarrow.json.read_json(pa.BufferReader(memoryview(content)[:size]))
+        steps = table["step"]
+    except (pa.ArrowInvalid, KeyError) as error:
+        raise RunDirError(str(path), f"is damaged: {error}") from None
+    series = {}
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        is_number = pa.types.is_integer(column.type) or pa.types.is_floating(column.type)
+        if is_number and name not in ("step", "time"):
+            values = column.drop_null().to_numpy().astype(np.float64)
+            series[name] = Series(steps.filter(column.is_valid()).to_numpy(), values)
+    return series
+
+
+def build_panels(
+    runs: Mapping[str, Mapping[str, Series]], *, first: int | None = None, last: int | None = None
+) -> list[Panel]:
+    """Returns the charts of one or several runs. Scores of tasks and metrics of the user's own get one each.
+
+    runs: name of a run -> its metrics.
+    first, last: the range of steps to show.
+    """
+    names = list(dict.fromkeys(name for series in runs.values() for name in series))
+    metrics = {title: [name for name in names if re.fullmatch(pattern, name)] for title, pattern in _PANELS.items()}
+    shown = {name for group in metrics.values() for name in group}
+    metrics |= {name: [name] for name in names if name not in shown and name not in METRIC_NAMES}
+    panels = []
+    for title, group in metrics.items():
+        curves = []
+        for number, metric in enumerate(sorted(group, key=lambda name: name.startswith("eval/"))):
+            for run_number, (run, series) in enumerate(runs.items()):
+                if metric in series:
+                    name = metric if len(runs) == 1 else f"{run}: {metric}"
+                    color = number if len(runs) == 1 else run_number
+                    line = _select_steps(series[metric], first, last)
+                    curves.append(Curve(name, run, color, metric.startswith("eval/"), line))
+        if curves:
+            panels.append(Panel(title, title not in _SMOOTH_PANELS, curves))
+    return panels
+
+
+def _select_steps(series: Series, first: int | None, last: int | None) -> ChartLine:
+    """Returns the points in a range of steps, and their two neighbors, so that the line reaches the edges."""
+    start = 0 if first is None else max(0, int(np.searchsorted(series.steps, first)) - 1)
+    end = None if last is None else int(np.searchsorted(series.steps, last, side="right")) + 1
+    return thin_line(series.steps[start:end], series.values[start:end])

@@ -1,0 +1,100 @@
+"""The state of a run and its main numbers: the top of its page, and its line in a list."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+
+from raylm.runs.metrics import read_events
+from raylm.runs.progress import OPEN_END
+from raylm.runs.reports.curves import Series
+from raylm.runs.run_dir import MARKER, RunDir
+from raylm.utils.locks import is_locked
+
+LAST_PHASES = ("done", "stopped")
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """Whether a run is in progress, or how it has ended.
+
+    phase: the current phase, or that in which the process has ended.
+    reason: why it has failed or stopped.
+    """
+
+    name: Literal["running", "done", "stopped", "failed", "interrupted"]
+    phase: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RunOverview:
+    """The top of the page of a run.
+
+    summary: how its reward or loss has changed.
+    latest: the newest value of each metric.
+    num_steps: None before the workers start, and for a session.
+    remaining_s: None unless it is taking steps.
+    """
+
+    state: RunState
+    summary: str
+    latest: dict[str, float]
+    step: int
+    num_steps: int | None
+    remaining_s: float | None
+
+
+def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
+    """Returns the state and the main numbers of a run. series: its metrics."""
+    events = [*read_events(run_dir), *read_events(RunDir(run_dir).start)]
+    state = find_state(run_dir, events)
+    step = find_last_step(series)
+    num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), OPEN_END)
+    has_end = num_steps < OPEN_END
+    remaining_s = None
+    if state.name == "running" and has_end and step < num_steps and "train/step_s" in series:
+        remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
+    latest = select_latest(series)
+    return RunOverview(state, summarize_metrics(series), latest, step, num_steps if has_end else None, remaining_s)
+
+
+def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
+    """Returns the state of a run. events: those of `read_events`."""
+    phase = events[-1]["phase"] if events else "starting"
+    if phase in LAST_PHASES:
+        reason = next((event["reason"] for event in reversed(events) if "reason" in event), "")
+        return RunState("done", phase) if phase == "done" else RunState("stopped", phase, reason)
+    if is_locked(run_dir / MARKER):
+        return RunState("running", phase)
+    failure = RunDir(run_dir).failure
+    return RunState("failed", phase, failure.read_text()) if failure.is_file() else RunState("interrupted", phase)
+
+
+def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
+    """Returns the newest value of each metric."""
+    return {name: float(metric.values[-1]) for name, metric in series.items()}
+
+
+def find_last_step(series: Mapping[str, Series]) -> int:
+    """Returns the last step that has a metric, or 0."""
+    return max((int(metric.steps[-1]) for metric in series.values()), default=0)
+
+
+def summarize_metrics(series: Mapping[str, Series]) -> str:
+    """Returns how the reward or the loss of a run has changed, in one or two sentences. Empty with fewer than two
+    values."""
+    names = {"train/reward": "mean reward", "eval/loss": "evaluation loss", "train/loss": "training loss"}
+    for key, name in names.items():
+        if key in series and len(series[key].values) > 1:
+            values = series[key].values
+            count = 1 if key == "eval/loss" else 1 + len(values) // 10  # values of single steps are noisy
+            last = values[-count:].mean()
+            text = f"The {name} went from {values[:count].mean():.4g} to {last:.4g}."
+            best = values.argmin()
+            if key == "eval/loss" and last > 1.01 * values[best]:
+                return f"{text} It was lowest after step {series[key].steps[best]} ({values[best]:.4g})."
+            return text
+    return ""

@@ -1,0 +1,126 @@
+"""Finds the runs, sweeps and evaluations in the operator's folder, and remembers what it has read."""
+
+import os
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, Literal, TypeVar
+
+from raylm.errors import RaylmError
+from raylm.evaluation.page import REPORT_DATA_FILE, read_evaluation_report
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
+from raylm.runs.reports.curves import Series, read_series
+from raylm.runs.reports.listing import RunSummary, summarize_run
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import MARKER as RUN_MARKER
+from raylm.tuning.journal import JOURNAL_FILE
+from raylm.tuning.run import MARKER as SWEEP_MARKER
+from raylm.ui.folder import NotFoundError, locate
+from raylm.utils.locks import is_locked
+
+Kind = Literal["run", "sweep", "evaluation"]
+ValueT = TypeVar("ValueT")
+
+_MARKERS: dict[Kind, str] = {"run": RUN_MARKER, "sweep": SWEEP_MARKER, "evaluation": REPORT_DATA_FILE}
+_MAX_CACHED_SERIES = 32
+"""The metrics of 100,000 steps need about 25 MB."""
+_MAX_CACHED_SUMMARIES = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class ListedEvaluation:
+    """An evaluation in the list. results: (task and metric, value of the new model, verdict) for each result."""
+
+    name: str
+    against: str
+    results: list[tuple[str, str, str]]
+
+
+class _FileCache(Generic[ValueT]):
+    """Values that were read from folders. It keeps one for each of the folders that were used last."""
+
+    def __init__(self, max_size: int) -> None:
+        self._max_size = max_size
+        self._entries = OrderedDict[Path, tuple[Hashable, ValueT]]()
+        self._lock = threading.Lock()  # so that the requests of one page do not all read the same file
+
+    def get(self, folder: Path, version: Hashable, read: Callable[[], ValueT]) -> ValueT:
+        """Returns the value of a folder. Reads it again if `version` has changed."""
+        with self._lock:
+            entry = self._entries.pop(folder, None)
+            if entry is None or entry[0] != version:
+                entry = (version, read())
+            self._entries[folder] = entry
+            if len(self._entries) > self._max_size:
+                self._entries.popitem(last=False)
+            return entry[1]
+
+
+class Catalog:
+    """The contents of the operator's folder. Names are paths relative to it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder.resolve()
+        self._series = _FileCache[dict[str, Series]](_MAX_CACHED_SERIES)
+        self._summaries = _FileCache[RunSummary](_MAX_CACHED_SUMMARIES)
+
+    def walk(self) -> Iterator[tuple[Kind, str]]:
+        """Yields the kind and name of everything in the folder, without trials of sweeps. Follows no links."""
+        for parent, folders, files in os.walk(self.folder):
+            kind = next((kind for kind, marker in _MARKERS.items() if marker in files), None)
+            if kind:
+                yield kind, self.name(Path(parent))
+            folders[:] = [] if kind else sorted(name for name in folders if not name.startswith("."))
+
+    def name(self, path: Path) -> str:
+        """Returns the name of a path in the folder."""
+        return path.relative_to(self.folder).as_posix()
+
+    def locate(self, kind: Kind, name: str) -> Path:
+        """Returns the folder of a run, sweep or evaluation. Raises NotFoundError."""
+        path = locate(self.folder, name)
+        if not (path / _MARKERS[kind]).is_file():
+            raise NotFoundError(name, f"is not {'an' if kind == 'evaluation' else 'a'} {kind}.")
+        for file in (_MARKERS[kind], CONFIG_FILE, EVENTS_FILE, METRICS_FILE, JOURNAL_FILE, RunDir(path).failure.name):
+            if not (path / file).resolve().is_relative_to(self.folder):
+                raise NotFoundError(name, f"has a link, {file}, that leads out of the folder of the runs.")
+        return path
+
+    def read_series(self, name: str) -> dict[str, Series]:
+        """Returns the metrics of a run. Raises RaylmError."""
+        path = self.locate("run", name)
+        return self._series.get(path, _read_version(path / METRICS_FILE), lambda: read_series(path))
+
+    def summarize_run(self, name: str) -> RunSummary | None:
+        """Returns None for a run that has not begun, or whose files cannot be read."""
+        try:
+            path = self.locate("run", name)
+            files = (path, path / METRICS_FILE, path / EVENTS_FILE, path / CONFIG_FILE)
+            version = (*map(_read_version, files), is_locked(path / RUN_MARKER))
+            return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
+        except (RaylmError, OSError):
+            return None
+
+    def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
+        """Returns None for a report.json of another program."""
+        try:
+            report = read_evaluation_report(self.locate("evaluation", name))
+        except RaylmError:
+            return None
+        headings, *rows = report.table
+        column = headings.index(report.models[-1], 3)
+        results = [
+            (f"{cells[0]} {cells[1]}", cells[column], verdict)
+            for cells, verdict in zip(rows, report.verdicts, strict=True)
+        ]
+        return ListedEvaluation(name, report.models[0] if len(report.models) > 1 else "", results)
+
+
+def _read_version(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return None
+    return status.st_mtime_ns, status.st_size

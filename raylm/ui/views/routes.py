@@ -1,0 +1,109 @@
+"""The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+from fastapi import APIRouter, Query
+from fastapi.responses import HTMLResponse, Response
+from pydantic_core import to_json
+
+from raylm.config.ui import UiConfig
+from raylm.errors import ConfigError, RaylmError
+from raylm.evaluation.page import TEMPLATE, read_evaluation_report
+from raylm.models.folder import derive_model_name
+from raylm.pages.render import render
+from raylm.runs.reports.curves import build_panels
+from raylm.runs.reports.explain import explain_run
+from raylm.runs.reports.listing import compare_runs
+from raylm.runs.reports.overview import read_overview
+from raylm.runs.reports.run_report import render_run_details
+from raylm.runs.run_dir import CONFIG_FILE
+from raylm.ui.views.catalog import Catalog
+from raylm.ui.views.sweeps import read_sweep
+
+MAX_COMPARED_RUNS = 10
+"""As many as the charts have colors."""
+MAX_SHOWN_ROWS = 100
+
+RunNames = Annotated[list[str], Query(alias="run")]
+
+
+def create_router(config: UiConfig) -> APIRouter:
+    """Returns the routes. They are not coroutines, so FastAPI runs them in threads."""
+    router = APIRouter(prefix="/views", default_response_class=HTMLResponse, include_in_schema=False)
+    catalog = Catalog(Path(config.folder))
+
+    @router.get("/runs")
+    def list_runs() -> str:
+        runs = []
+        sweeps = []
+        evaluations = []
+        for kind, name in catalog.walk():
+            if kind == "run" and (run := catalog.summarize_run(name)):
+                runs.append((name, run))
+            elif kind == "evaluation" and (evaluation := catalog.summarize_evaluation(name)):
+                evaluations.append(evaluation)
+            elif kind == "sweep":
+                with suppress(RaylmError):  # it has not begun, or is of another version of raylm
+                    sweeps.append(read_sweep(catalog, name))
+        runs.sort(key=lambda named: named[1].date, reverse=True)
+        return render(
+            "ui/views/runs.html.jinja",
+            config=config,
+            runs=runs,
+            sweeps=sweeps,
+            evaluations=evaluations,
+            derive_model_name=derive_model_name,
+        )
+
+    @router.get("/run")
+    def show_run(name: str) -> str:
+        path = catalog.locate("run", name)
+        return render(
+            "ui/views/run.html.jinja",
+            name=name,
+            title=path.name if name == "." else name,
+            overview=read_overview(path, catalog.read_series(name)),
+            summary=catalog.summarize_run(name),
+            has_begun=(path / CONFIG_FILE).is_file(),
+        )
+
+    @router.get("/details")
+    def show_details(name: str) -> str:
+        return render_run_details(catalog.locate("run", name), linked_name=name)
+
+    @router.get("/curves")
+    def send_curves(names: RunNames, first: int | None = None, last: int | None = None) -> Response:
+        panels = build_panels({name: catalog.read_series(name) for name in _limit(names)}, first=first, last=last)
+        return Response(to_json(panels), media_type="application/json")
+
+    @router.get("/step")
+    def show_step(name: str, step: int) -> str:
+        rows = explain_run(catalog.locate("run", name), step=step, count=MAX_SHOWN_ROWS + 1)
+        return render("ui/views/step.html.jinja", rows=rows[:MAX_SHOWN_ROWS], has_more=len(rows) > MAX_SHOWN_ROWS)
+
+    @router.get("/compare")
+    def compare(names: RunNames) -> str:
+        paths = {name: catalog.locate("run", name) for name in _limit(names)}
+        return render(
+            "ui/views/compare.html.jinja",
+            summaries={name: catalog.summarize_run(name) for name in paths},
+            differences=compare_runs(list(paths.values())),
+        )
+
+    @router.get("/sweep")
+    def show_sweep(name: str) -> str:
+        return render("ui/views/sweep.html.jinja", sweep=read_sweep(catalog, name), max_runs=MAX_COMPARED_RUNS)
+
+    @router.get("/evaluation")
+    def show_evaluation(name: str) -> str:
+        return render(TEMPLATE, report=read_evaluation_report(catalog.locate("evaluation", name)))
+
+    return router
+
+
+def _limit(names: list[str]) -> list[str]:
+    if len(names) > MAX_COMPARED_RUNS:
+        raise ConfigError("run", f"{len(names)} runs are selected.", f"Compare at most {MAX_COMPARED_RUNS}.")
+    return names

@@ -1,0 +1,69 @@
+"""The trials of a sweep, read from its journal, so also while it runs."""
+
+from collections import Counter
+from dataclasses import dataclass
+
+from raylm.config.load import read_yaml
+from raylm.config.metrics import infer_metric_mode
+from raylm.runs.run_dir import MARKER as RUN_MARKER
+from raylm.tuning.journal import TrialReport, read_journal
+from raylm.tuning.run import MARKER, SWEEP_FILE
+from raylm.tuning.trial_configs import locate_trial
+from raylm.ui.views.catalog import Catalog
+from raylm.utils.formatting import format_value
+from raylm.utils.locks import is_locked
+from raylm.utils.urls import hide_secrets
+
+
+@dataclass(frozen=True, slots=True)
+class ListedTrial:
+    """A trial. run: the name of its run; empty if it has no directory. best: its best report."""
+
+    number: int
+    run: str
+    state: str
+    reason: str
+    best: TrialReport | None
+    settings: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class ListedSweep:
+    """A sweep with its trials, the best first. keys: the settings that trials have."""
+
+    name: str
+    is_running: bool
+    metric: str
+    mode: str
+    keys: list[str]
+    trials: list[ListedTrial]
+
+    @property
+    def states(self) -> str:
+        """The number of trials in each state: `3 finished, 1 failed`."""
+        counts = Counter(trial.state for trial in self.trials)
+        return ", ".join(f"{count} {state}" for state, count in counts.items())
+
+
+def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
+    """Returns a sweep and its trials. Raises RaylmError."""
+    folder = catalog.locate("sweep", name)
+    settings = read_yaml(folder / SWEEP_FILE)
+    state = read_journal(folder)
+    metric = state.metric or str(settings.get("metric") or "loss")
+    mode = str(settings.get("mode") or infer_metric_mode(metric))
+    trials = []
+    for trial in state.rank_trials(mode):
+        run_dir = locate_trial(folder, trial.number)
+        trials.append(
+            ListedTrial(
+                number=trial.number,
+                run=catalog.name(run_dir) if (run_dir / RUN_MARKER).is_file() else "",
+                state="running" if not trial.has_ended and is_locked(run_dir / RUN_MARKER) else trial.state,
+                reason=trial.reason,
+                best=trial.find_best_report(mode),
+                settings={key: format_value(value) for key, value in hide_secrets(trial.settings).items()},
+            )
+        )
+    keys = list(dict.fromkeys(key for trial in trials for key in trial.settings))
+    return ListedSweep(name, is_locked(folder / MARKER), metric, mode, keys, trials)

@@ -1,0 +1,58 @@
+// The behavior of the views of runs: selecting runs, loading details, and the rows of a step.
+
+// <raylm-selection>: a table of runs with a filter, checkboxes and the button "Compare". The table is replaced while
+// runs train, so the selection is kept here.
+class RunSelection extends HTMLElement {
+  #selected = new Set()
+
+  connectedCallback() {
+    this.addEventListener("input", ({target}) => {
+      if (target.type === "checkbox") this.#selected[target.checked ? "add" : "delete"](target.value)
+      this.#apply()
+    })
+    this.querySelector("[name=compare]").addEventListener("click", () => {
+      location.hash = `#/compare?${new URLSearchParams([...this.#selected].map(name => ["run", name]))}`
+    })
+    new MutationObserver(() => this.#apply()).observe(this, {childList: true})
+  }
+
+  #apply() {
+    const filter = this.querySelector("[type=search]").value.toLowerCase()
+    for (const row of this.querySelectorAll("tr:has(td)")) row.hidden = !row.textContent.toLowerCase().includes(filter)
+    for (const checkbox of this.querySelectorAll("[type=checkbox]")) checkbox.checked = this.#selected.has(checkbox.value)
+    this.querySelector("[name=compare]").disabled = this.#selected.size < 2
+  }
+}
+customElements.define("raylm-selection", RunSelection)
+
+// <raylm-later data-src>: a part of a view that is loaded after the charts.
+class LaterFragment extends HTMLElement {
+  async connectedCallback() {
+    if (!this.dataset.src) return
+    await null  // the charts of the same view are connected first
+    await document.querySelector("raylm-curves")?.firstDraw
+    if (this.isConnected) showFragment(this, this.dataset.src)
+  }
+}
+customElements.define("raylm-later", LaterFragment)
+
+const stepDrawer = document.getElementById("step")
+let stepRequest = new AbortController()
+
+function showStep(run, step) {
+  stepRequest.abort()
+  stepRequest = new AbortController()
+  stepDrawer.querySelector("h2").textContent = `Step ${step.toLocaleString("en")} of ${run}`
+  const rows = stepDrawer.querySelector("[aria-live]")
+  rows.replaceChildren(create("p", {className: "muted"}, "Reading the rows…"))
+  stepDrawer.show()
+  showFragment(rows, `views/step?${new URLSearchParams({name: run, step})}`, {signal: stepRequest.signal})
+}
+
+document.addEventListener("pickstep", ({detail}) => showStep(detail.run, detail.step))
+document.addEventListener("click", ({target}) => {
+  if (target.matches("button[data-step]")) showStep(target.dataset.run, Number(target.dataset.step))
+})
+document.addEventListener("keydown", ({key}) => key === "Escape" && stepDrawer.close())
+stepDrawer.querySelector("button").addEventListener("click", () => stepDrawer.close())
+addEventListener("hashchange", () => stepDrawer.close())
