@@ -137,10 +137,10 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     assert {"config.json", "generation_config.json", "model.safetensors", "chat_template.jinja"} <= {
         file.name for file in exported.iterdir()
     }
-    assert (run / "curves.png").is_file()
     assert two.report == str(run / "report.html")
     report = Path(two.report).read_text()
-    for label, value in (("workers", 2), ("strategy", "ddp"), ("state", "done"), ("rows read", 2 * len(PAIRS) + 1)):
+    assert '<span class="badge good">done</span>' in report
+    for label, value in (("workers", 2), ("strategy", "ddp"), ("rows read", 2 * len(PAIRS) + 1)):
         assert f"<tr><th>{label}</th><td>{value}</td></tr>" in report
     assert f"<td>{json.loads((run / 'data-eval.json').read_text())['rows']}</td>" in report
     assert {"connecting to Ray", "tokenizing", "placing the model", "exporting"} <= set(

@@ -141,7 +141,12 @@ def summarize_run(run: Path, folder: Path) -> RunSummary:
     metrics = select_latest(series)
     events = read_events(run)
     config = _read_settings(run)
-    names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+    try:
+        names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+        objective = config["objective"]["name"]
+        model = config["model"]["path"]
+    except (KeyError, TypeError):
+        raise RunDirError(str(run), f"has a {CONFIG_FILE} that this version of raylm has not written.") from None
     result = ""
     for name in ("reward", "accuracy", "loss"):
         for prefix, key in (("eval ", f"eval/{name}"), ("", f"train/{name}")):
@@ -152,9 +157,9 @@ def summarize_run(run: Path, folder: Path) -> RunSummary:
         run_dir=str(run),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
         state=_describe_state(run, events),
-        objective=config["objective"]["name"],
+        objective=objective,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
-        model=config["model"]["path"],
+        model=model,
         step=find_last_step(series),
         train_loss=metrics.get("train/loss"),
         eval_loss=metrics.get("eval/loss"),

@@ -13,9 +13,8 @@ from raylm.evaluation.page import REPORT_DATA_FILE, read_evaluation_report
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.reports.curves import Series, read_series
 from raylm.runs.reports.listing import RunSummary, summarize_run
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
-from raylm.tuning.journal import JOURNAL_FILE
 from raylm.tuning.run import MARKER as SWEEP_MARKER
 from raylm.ui.folder import NotFoundError, locate
 from raylm.utils.locks import is_locked
@@ -83,9 +82,11 @@ class Catalog:
         path = locate(self.folder, name)
         if not (path / _MARKERS[kind]).is_file():
             raise NotFoundError(name, f"is not {'an' if kind == 'evaluation' else 'a'} {kind}.")
-        for file in (_MARKERS[kind], CONFIG_FILE, EVENTS_FILE, METRICS_FILE, JOURNAL_FILE, RunDir(path).failure.name):
-            if not (path / file).resolve().is_relative_to(self.folder):
-                raise NotFoundError(name, f"has a link, {file}, that leads out of the folder of the runs.")
+        with os.scandir(path) as entries:  # a link to a folder, such as `checkpoints`, can lead to a larger disk
+            links = [Path(entry.path) for entry in entries if entry.is_symlink() and entry.is_file()]
+        for link in links:
+            if not link.resolve().is_relative_to(self.folder):
+                raise NotFoundError(name, f"has a link, {link.name}, that leads out of the folder of the runs.")
         return path
 
     def read_series(self, name: str) -> dict[str, Series]:
@@ -94,14 +95,13 @@ class Catalog:
         return self._series.get(path, _read_version(path / METRICS_FILE), lambda: read_series(path))
 
     def summarize_run(self, name: str) -> RunSummary | None:
-        """Returns None for a run that has not begun, or whose files cannot be read."""
-        try:
-            path = self.locate("run", name)
-            files = (path, path / METRICS_FILE, path / EVENTS_FILE, path / CONFIG_FILE)
-            version = (*map(_read_version, files), is_locked(path / RUN_MARKER))
-            return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
-        except (RaylmError, OSError):
+        """Returns None for a run that has not begun. Raises RaylmError."""
+        path = self.locate("run", name)
+        if not (path / CONFIG_FILE).is_file():
             return None
+        files = (path, path / METRICS_FILE, path / EVENTS_FILE, path / CONFIG_FILE)
+        version = (*map(_read_version, files), is_locked(path / RUN_MARKER))
+        return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
 
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
         """Returns None for a report.json of another program."""

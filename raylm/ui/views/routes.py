@@ -1,6 +1,5 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +18,7 @@ from raylm.runs.reports.listing import compare_runs
 from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import CONFIG_FILE
+from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.views.catalog import Catalog
 from raylm.ui.views.sweeps import read_sweep
 
@@ -39,14 +39,17 @@ def create_router(config: UiConfig) -> APIRouter:
         runs = []
         sweeps = []
         evaluations = []
+        problems = []
         for kind, name in catalog.walk():
-            if kind == "run" and (run := catalog.summarize_run(name)):
-                runs.append((name, run))
-            elif kind == "evaluation" and (evaluation := catalog.summarize_evaluation(name)):
-                evaluations.append(evaluation)
-            elif kind == "sweep":
-                with suppress(RaylmError):  # it has not begun, or is of another version of raylm
+            try:
+                if kind == "run" and (run := catalog.summarize_run(name)):
+                    runs.append((name, run))
+                elif kind == "evaluation" and (evaluation := catalog.summarize_evaluation(name)):
+                    evaluations.append(evaluation)
+                elif kind == "sweep" and (catalog.folder / name / SWEEP_FILE).is_file():
                     sweeps.append(read_sweep(catalog, name))
+            except (RaylmError, OSError) as error:
+                problems.append(str(error))
         runs.sort(key=lambda named: named[1].date, reverse=True)
         return render(
             "ui/views/runs.html.jinja",
@@ -54,6 +57,7 @@ def create_router(config: UiConfig) -> APIRouter:
             runs=runs,
             sweeps=sweeps,
             evaluations=evaluations,
+            problems=problems,
             derive_model_name=derive_model_name,
         )
 

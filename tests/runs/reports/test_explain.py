@@ -1,8 +1,10 @@
 """`raylm explain`: the record of a run says what it has trained on."""
 
+import html
 import json
 import math
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,17 +18,20 @@ import numpy as np
 import psutil
 import pytest
 import torch
+from starlette.testclient import TestClient
 from transformers import AutoModelForCausalLM
 
 import raylm
 from raylm.cli.entry import main
 from raylm.config.load import dump_yaml
+from raylm.config.ui import UiConfig
 from raylm.data.preview import preview_rows
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
 from raylm.runs.row_log import find_outlier_rows, find_spikes, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
+from raylm.ui.app import create_app
 from tests.in_driver import replay, train
 from tests.training.support import make_config
 
@@ -93,6 +98,19 @@ def test_copies_of_a_wrong_row_are_found(run: Path, capsys: pytest.CaptureFixtur
     assert main(["explain", str(run), "--step", str(steps[0].step)]) == 0
     assert f"{first.row}  step {steps[0].step}  loss {steps[0].loss:.4g}\n" in capsys.readouterr().out
     assert "5" in (run / "report.html").read_text().partition("Rows to look at")[2].partition("rows.jsonl")[2][:80]
+
+
+def test_the_page_shows_the_rows_of_a_step_with_their_trained_tokens(run: Path) -> None:
+    client = TestClient(create_app(UiConfig(folder=str(run.parent))))
+    (worst, *_) = raylm.explain(run)
+    assert f'data-run="run" data-step="{worst.step}"' in client.get("/views/details?name=run").text
+    text = client.get(f"/views/step?name=run&step={worst.step}").text
+    rows = raylm.explain(run, step=worst.step)
+    assert re.findall(r"rows\.jsonl:\d+", text) == [row.row for row in rows]
+    assert list(map(html.unescape, re.findall("<mark>(.*?)</mark>", text))) == re.findall(
+        "⟦(.*?)⟧", "".join(row.text for row in rows)
+    )
+    assert "has no step 13" in client.get("/views/step?name=run&step=13").json()["error"]["message"]
 
 
 def test_unknown_steps_and_rows_are_errors(run: Path) -> None:

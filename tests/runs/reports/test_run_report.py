@@ -1,11 +1,10 @@
 """The report of a run, compared with the files of the run."""
 
-import base64
 import json
-from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raylm.config.base import flatten_settings
@@ -15,50 +14,21 @@ from raylm.errors import RunDirError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
-from raylm.runs.reports.html import write_page
+from raylm.runs.reports.curves import Series
+from raylm.runs.reports.overview import summarize_metrics
 from raylm.runs.reports.run_report import (
-    _draw_curves,
     _list_changed_settings,
     sum_phase_seconds,
-    summarize_metrics,
     write_run_report,
 )
+from tests.pages.parsing import Page
 from tests.training.support import Rows, make_config, make_plan, run_in_process
 
-NASTY = "<script>alert(1)</script> | `x` & *b* [a](javascript:1) \"q' ![p](http://e/x.png) _u_"
+ICON = {"rel": "icon", "href": "data:,"}
 
 
-class Page(HTMLParser):
-    """The tables of a page as lists of cells, its text, and all tags with their attributes."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__()
-        self.tables: list[list[list[str]]] = []
-        self.text = ""
-        self._in_cell = False
-        self.tags: list[tuple[str, dict[str, str | None]]] = []
-        self.feed(text)
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.append((tag, dict(attrs)))
-        if tag == "table":
-            self.tables.append([])
-        elif tag == "tr":
-            self.tables[-1].append([])
-        elif tag in ("th", "td"):
-            self.tables[-1][-1].append("")
-            self._in_cell = True
-
-    def handle_data(self, data: str) -> None:
-        self.text += data
-        if self._in_cell:
-            self.tables[-1][-1][-1] += data
-
-    def handle_endtag(self, tag: str) -> None:
-        self._in_cell = self._in_cell and tag not in ("th", "td")
-
-    def rows(self) -> dict[str, list[str]]:
-        return {row[0]: row[1:] for table in self.tables for row in table}
+def read_words(page: Page) -> str:
+    return " ".join(page.text.split())
 
 
 @pytest.fixture
@@ -105,21 +75,21 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     rows = page.rows()
     lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
-    assert rows["state"] == ["done"]
+    assert "run done The evaluation loss went from" in read_words(page)
     assert (rows["method"], rows["strategy"], rows["workers"], rows["precision"]) == (
         ["full"],
         ["single"],
         ["1"],
         ["fp32"],
     )
-    assert rows["steps"] == [f"{last['step']} of {last['step']}"]
+    assert page.tables[0][0][1:] == [f"{last['step']} of {last['step']}"]
     assert rows["training loss"] == [f"{last['train/loss']:.4g}"]
     assert rows["evaluation loss"] == [f"{lines[-1]['eval/loss']:.4g}"]
     assert rows["tokens of the logged steps"] == [f"{sum(line.get('train/tokens', 0) for line in lines):,}"]
-    curves = next(table for table in page.tables if table[0][:3] == ["step", "loss", "learning rate"])
-    assert [row[:2] for row in curves[1:]] == [
-        [str(line["step"]), f"{line['train/loss']:.4g}"] for line in lines if "train/loss" in line
-    ]
+    curve = json.loads(page.find("raylm-curves")[0]["data-panels"] or "")[0]["curves"][0]
+    assert curve["line"]["values"] == pytest.approx(
+        [line["train/loss"] for line in lines if "train/loss" in line], 1e-5
+    )
     assert (rows["rows rejected"], rows["reasons"]) == (["6"], ['{"too_long": 4, "no_loss": 2}'])
     assert (rows["rows read"], rows["rows used"], rows["tokens that carry loss"]) == (["30"], ["24"], ["1,000"])
     assert rows["a|b<i>.json"] == ["20", "16", "3,000"]
@@ -129,35 +99,16 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     assert dump_yaml(config) in page.text
     metas = {meta.step: meta for meta in map(read_meta, list_checkpoints(finished / "checkpoints"))}
     best = min(metas.values(), key=lambda meta: meta.eval_loss or 9)
+    checkpoints = {row[0]: row[1:] for table in page.tables if table[0][1] == "MiB" for row in table}
     for step, meta in metas.items():
-        assert rows[str(step)][1:] == [f"{meta.eval_loss:.4g}", "best" if meta is best else ""]
+        assert checkpoints[str(step)][1:] == [f"{meta.eval_loss:.4g}", "best" if meta is best else ""]
     host = describe_host()
     assert (rows["name"], rows["cpu"], rows["torch"]) == ([host["name"]], [host["cpu"]], [host["torch"]])
     assert {"starting Ray", "loading the model", "training", "saving", "evaluating"} <= rows.keys()
-
-
-def test_the_page_needs_nothing_from_elsewhere(finished: Path) -> None:
-    text = write_run_report(finished).read_text()
-    page = Page(text)
-    assert not {"script", "link", "iframe", "object", "i", "b", "a"} & {tag for tag, _ in page.tags}
-    (picture,) = [attributes["src"] or "" for tag, attributes in page.tags if tag == "img"]
-    assert (finished / "curves.png").read_bytes() == base64.b64decode(picture.removeprefix("data:image/png;base64,"))
-    assert (finished / "curves.png").read_bytes().startswith(b"\x89PNG")
-    assert "://" not in text  # base64 has no colon, but any four letters
-
-
-def test_text_of_users_is_shown_as_it_was_written(tmp_path: Path) -> None:
-    template = tmp_path / "test.html.jinja"
-    template.write_text(
-        '{% from "page.html.jinja" import page, facts, table, picture %}{% call page(nasty) %}'
-        "{{ facts({nasty: nasty}) }}{{ table([{nasty: nasty}]) }}{{ picture('', nasty) }}{{ nasty }}{% endcall %}"
-    )
-    page = Page(write_page(tmp_path, template, {}, nasty=NASTY).read_text())
-    assert page.text.count(NASTY) == 7
-    assert {tag for tag, _ in page.tags} <= {
-        *("html", "head", "meta", "title", "style", "body", "h1", "h2", "table", "tr", "th", "td", "p", "pre", "img")
+    assert not {"link", "iframe", "object", "i", "b", "a"} & {
+        tag for tag, attributes in page.tags if attributes != ICON
     }
-    assert next(attributes for tag, attributes in page.tags if tag == "img")["alt"] == NASTY
+    assert not [attributes for _, attributes in page.tags if "src" in attributes or "data-src" in attributes]
 
 
 def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
@@ -165,16 +116,16 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
     (tmp_path / ".raylm-run").touch()
     (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
     page = Page(write_run_report(tmp_path).read_text())
-    assert page.rows()["state"] == ["not finished; its last phase: not started"]
+    assert "interrupted last phase: starting" in read_words(page)
     assert "Run a <name>" in page.text
     events = EventsWriter(tmp_path)
     events.write("tokenizing")
     (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
     page = Page(write_run_report(tmp_path).read_text())
-    assert page.rows()["state"] == ["not finished; its last phase: tokenizing"]
+    assert "interrupted last phase: tokenizing" in read_words(page)
     assert page.rows()["training loss"] == ["2"]
     (tmp_path / "failure.txt").write_text("step 3: is nan")
-    assert Page(write_run_report(tmp_path).read_text()).rows()["state"] == ["failed: step 3: is nan"]
+    assert "failed last phase: tokenizing step 3: is nan" in read_words(Page(write_run_report(tmp_path).read_text()))
     (tmp_path / "config.yaml").write_text("model: {path: m}\nof_the_future: 1\n")
     page = Page(write_run_report(tmp_path).read_text())
     assert "of_the_future: 1" in page.text
@@ -200,7 +151,7 @@ def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) ->
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
     page = Page(write_run_report(tmp_path).read_text())
     assert "The mean reward went from 0.25 to 0.5." in page.text
-    assert ["1", "Say yes.", "Yes.", "1"] in [row for table in page.tables for row in table]
+    assert "Say yes. best in step 1, reward 1Yes. worst in step 1, reward 0No." in read_words(page)
 
 
 def test_the_report_of_another_program_is_not_replaced(tmp_path: Path) -> None:
@@ -262,20 +213,4 @@ def test_settings_as_a_list(tmp_path: Path) -> None:
     ],
 )
 def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: str) -> None:
-    assert summarize_metrics([{"step": step, "eval/loss": loss} for step, loss in enumerate(losses)]) == text
-
-
-@pytest.mark.parametrize(
-    ("keys", "titles"),
-    [
-        (["train/learning_rate", "train/loss"], ["loss", "learning rate"]),
-        (["train/loss", "train/rewards/chosen", "train/accuracy"], ["accuracy", "loss", "rewards"]),
-        (
-            ["train/loss", "train/completions/mean_length", "train/reward"],
-            ["reward", "length of completions (tokens)", "loss"],
-        ),
-    ],
-)
-def test_the_main_curves_of_an_objective_come_first(keys: list[str], titles: list[str]) -> None:
-    figure = _draw_curves([{"step": 1, **dict.fromkeys(keys, 1.0)}])
-    assert [axes.get_title() for axes in figure.axes if axes.get_title()] == titles
+    assert summarize_metrics({"eval/loss": Series(np.arange(len(losses)), np.array(losses))}) == text

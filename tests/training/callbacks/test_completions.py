@@ -34,7 +34,7 @@ def test_the_report_has_completions_before_and_after_the_training(
     assert lines[0]["completion"] != lines[5]["completion"]
     (tmp_path / "run/config.yaml").write_text(dump_yaml(config))
     page = write_run_report(tmp_path / "run").read_text()
-    assert "<th>before</th><th>after step 3</th>" in page
+    assert page.count("<h4>before</h4>") == page.count("<h4>after step 3</h4>") == 5
 
 
 class Rater:

@@ -1,0 +1,68 @@
+"""The metrics of runs as arrays and charts."""
+
+import json
+import math
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from raylm.errors import RunDirError
+from raylm.runs.metrics import MetricsWriter, read_metrics
+from raylm.runs.reports.curves import Series, build_panels, read_series
+
+ONE_POINT = Series(np.array([1]), np.array([1.0]))
+
+
+def test_series_have_the_values_of_the_lines(tmp_path: Path) -> None:
+    """With more lines than Arrow reads in one block, and a metric and a fraction that first occur in a later one."""
+    writer = MetricsWriter(tmp_path, start_step=0)
+    for step in range(1, 20_001):
+        writer.write(step, {"train/loss": {5: math.nan, 6: math.inf}.get(step, 1 / step), "count": step})
+    writer.write(20_000, {"eval/loss": 2, "count": 0.5})
+    writer.close()
+    with (tmp_path / "metrics.jsonl").open("a") as file:
+        file.write('{"step": 20001, "train/lo')
+    series = read_series(tmp_path)
+    lines = read_metrics(tmp_path)
+    assert series.keys() == {"train/loss", "eval/loss", "count"}
+    for name, metric in series.items():
+        assert metric.steps.tolist() == [line["step"] for line in lines if name in line]
+        np.testing.assert_array_equal(metric.values, [line[name] for line in lines if name in line])
+
+
+def test_missing_and_damaged_files(tmp_path: Path) -> None:
+    assert read_series(tmp_path) == {}
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1')
+    assert read_series(tmp_path) == {}
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1\n' + json.dumps({"step": 2}) + "\n")
+    with pytest.raises(RunDirError, match=r"metrics\.jsonl: is damaged"):
+        read_series(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("keys", "titles"),
+    [
+        (["train/learning_rate", "train/loss", "train/flops"], ["loss", "learning rate"]),
+        (["train/loss", "train/rewards/chosen", "train/accuracy"], ["accuracy", "loss", "rewards"]),
+        (
+            ["train/loss", "train/completions/mean_length", "train/reward"],
+            ["reward", "length of completions (tokens)", "loss"],
+        ),
+        (["mine/score", "eval/a/loss", "memory/host_gib"], ["loss", "memory (GiB)", "mine/score"]),
+    ],
+)
+def test_the_main_curves_of_an_objective_come_first(keys: list[str], titles: list[str]) -> None:
+    assert [panel.title for panel in build_panels({"run": dict.fromkeys(keys, ONE_POINT)})] == titles
+
+
+def test_a_run_has_one_color_in_all_charts() -> None:
+    runs = {"a": {"train/loss": ONE_POINT}, "b": dict.fromkeys(["eval/loss", "train/loss", "train/kl"], ONE_POINT)}
+    curves = [(curve.name, curve.color) for panel in build_panels(runs) for curve in panel.curves]
+    assert curves == [("a: train/loss", 0), ("b: train/loss", 1), ("b: eval/loss", 1), ("b: train/kl", 1)]
+
+
+def test_a_zoom_has_every_step_and_reaches_the_edges() -> None:
+    series = Series(np.arange(0, 200_000, 2), np.zeros(100_000))
+    (panel,) = build_panels({"run": {"train/loss": series}}, first=1001, last=1008)
+    assert panel.curves[0].line.steps == [1000, 1002, 1004, 1006, 1008, 1010]

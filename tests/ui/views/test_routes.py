@@ -1,0 +1,147 @@
+"""The views of runs, sweeps and evaluations, compared with the files that they read."""
+
+import json
+from pathlib import Path
+
+import pytest
+from starlette.testclient import TestClient
+
+from raylm.config.ui import UiConfig
+from raylm.evaluation.run import compare_folders
+from raylm.runs.metrics import EventsWriter, MetricsWriter
+from raylm.runs.run_dir import MARKER
+from raylm.tuning.journal import Journal
+from raylm.ui.app import create_app
+from raylm.utils.locks import lock_file
+from tests.pages.parsing import NASTY, Page
+from tests.ui.folders import write_run
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "runs").mkdir()
+    return tmp_path / "runs"
+
+
+@pytest.fixture
+def client(folder: Path) -> TestClient:
+    return TestClient(create_app(UiConfig(folder=str(folder))))
+
+
+def show(client: TestClient, view: str, **query: object) -> Page:
+    response = client.get(f"/views/{view}", params=query)
+    assert response.status_code == 200, response.text
+    return Page(response.text)
+
+
+def list_runs(client: TestClient) -> dict[str, list[str]]:
+    """Returns state, result and step by name."""
+    return {row[1]: row[2:5] for row in show(client, "runs").tables[0][1:]}
+
+
+def test_the_list_follows_a_run_until_its_process_ends(client: TestClient, folder: Path) -> None:
+    assert "has no runs yet" in show(client, "runs").text
+    write_run(folder / "team/first", [3, 2])
+    run = write_run(folder / "second", [5], last_phase="training")
+    with lock_file(run / MARKER):
+        assert list_runs(client) == {"team/first": ["done", "loss 2", "2"], "second": ["running", "loss 5", "1"]}
+        metrics = MetricsWriter(run, start_step=1)
+        metrics.write(2, {"train/loss": 4, "train/step_s": 2.0})
+        metrics.close()
+        assert list_runs(client)["second"] == ["running", "loss 4", "2"]
+        rows = show(client, "run", name="second").rows()
+        assert (rows["step"], rows["time left"]) == (["2 of 100"], ["3:16"])
+        (panel,) = client.get("/views/curves?run=second").json()
+        assert panel["curves"][0]["line"]["values"] == [5, 4]
+    assert list_runs(client)["second"][0] == "interrupted"
+    (run / "failure.txt").write_text(NASTY)
+    assert list_runs(client)["second"][0] == "failed"
+    assert NASTY in show(client, "run", name="second").text
+
+
+def test_a_damaged_run_is_listed_with_its_problem(client: TestClient, folder: Path) -> None:
+    write_run(folder / "good", [1])
+    (write_run(folder / "bad", [1]) / "metrics.jsonl").write_text("no JSON\n")
+    (folder / "other").mkdir()
+    (folder / "other/report.json").write_text('{"of": "another program"}')
+    assert list(list_runs(client)) == ["good"]
+    text = show(client, "runs").text
+    assert "bad/metrics.jsonl: is damaged" in text
+    assert "other" not in text
+
+
+def test_a_comparison_has_the_settings_that_differ(client: TestClient, folder: Path) -> None:
+    write_run(folder / "a&b", [2], {"optimizer.learning_rate": 1e-3})
+    write_run(folder / "c #1", [1], {"optimizer.learning_rate": 1e-4})
+    page = show(client, "compare", run=["a&b", "c #1"])
+    assert page.tables[0] == [
+        ["run", "result", "step", "optimizer.learning_rate"],
+        ["a&b", "loss 2", "1", "0.001"],
+        ["c #1", "loss 1", "1", "0.0001"],
+    ]
+    (panel,) = client.get(f"/{page.find('raylm-curves')[0]['data-src']}").json()
+    assert [curve["run"] for curve in panel["curves"]] == ["a&b", "c #1"]
+    assert "Compare at most 10" in client.get("/views/compare", params={"run": ["a&b"] * 11}).text
+
+
+def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path) -> None:
+    sweep = folder / "sweeps/rates"
+    trials = [write_run(sweep / f"trials/000{number}", [1], last_phase="training") for number in range(2)]
+    (sweep / "sweep.yaml").write_text("metric: eval/accuracy\nmode: max\n")
+    journal = Journal(sweep)
+    journal.write("attempt", folder="/", metric="eval/accuracy")
+    for number, value in enumerate([0.5, 0.75]):
+        journal.write("trial", number=number, settings={"lora.rank": 8 << number})
+        journal.write("start", number=number)
+        journal.write("report", number=number, step=4, value=value, num_steps=8, tokens=9)
+    journal.write("end", number=0, state="failed", reason=NASTY)
+    journal.close()
+    with lock_file(sweep / ".raylm-sweep"), lock_file(trials[1] / MARKER):
+        assert [row[1:] for row in show(client, "sweep", name="sweeps/rates").tables[0]] == [
+            ["trial", "state", "eval/accuracy", "at step", "lora.rank", ""],
+            ["trial 1", "running", "0.75", "4", "16", ""],
+            ["trial 0", "failed", "0.5", "4", "8", NASTY],
+        ]
+        listed = show(client, "runs").rows()
+    assert listed["sweeps/rates"] == ["running 1 running, 1 failed", "eval/accuracy 0.75"]
+    assert "" not in listed  # the trials are not among the runs
+
+
+def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder: Path) -> None:
+    folders = {name: folder / "evals" / name for name in ("base", "tuned")}
+    for (name, path), nats in zip(folders.items(), (2.0, 1.0), strict=True):
+        line = {"question": NASTY, "nats": nats, "tokens": 1, "bytes": 4, "expected": "yes", "answer": f"{name} says"}
+        path.mkdir(parents=True)
+        (path / "tickets.jsonl").write_text("".join(json.dumps({"id": row, **line}) + "\n" for row in range(30)))
+    result = compare_folders(folders)
+    assert "tickets nll 1 better" in show(client, "runs").rows()["evals/tuned"][0]
+    page = show(client, "evaluation", name="evals/tuned")
+    assert page.tables[0][1][-1].startswith("better (p")
+    assert f"{NASTY} expectedyes basebase says tunedtuned says change: loss -1 nats" in " ".join(page.text.split())
+    assert page.text.strip() in Page(Path(result.report).read_text()).text
+
+
+@pytest.mark.parametrize("view", ["run", "details", "step", "curves", "compare", "sweep", "evaluation"])
+def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path, view: str) -> None:
+    outside = write_run(folder.parent / "runs-private", [0.4711])
+    (outside / ".raylm-sweep").touch()
+    (outside / "report.json").touch()
+    (folder / "link").symlink_to(outside)
+    for file in ("metrics.jsonl", "sample-completions.jsonl", "data.json"):
+        linked = write_run(folder / file, [1]) / file
+        linked.unlink(missing_ok=True)
+        linked.symlink_to(outside / "metrics.jsonl")
+    names = ["../runs-private", str(outside), "link", "metrics.jsonl", "sample-completions.jsonl", "data.json"]
+    for name in [*names, "a\0b", "x" * 5000, "missing"]:
+        response = client.get(f"/views/{view}", params={"name": name, "run": name, "step": 1})
+        assert response.status_code == 404, name
+    assert "4711" not in client.get("/views/runs").text
+
+
+def test_details_are_loaded_again_when_the_state_changes(client: TestClient, folder: Path) -> None:
+    run = write_run(folder / "run", [1], last_phase="training")
+    EventsWriter(run).write_message(warning=NASTY)
+    (before,) = show(client, "run", name="run").find("raylm-later")
+    assert NASTY in Page(client.get(f"/{before['data-src']}").text).text
+    EventsWriter(run).write("done")
+    assert show(client, "run", name="run").find("raylm-later") != [before]
