@@ -57,6 +57,7 @@ RUNS = {
     "serve_scale": "--quick",
     "serve_soak": "--minutes 4",
     "guard_cost": "",
+    "open_charts": "",
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""

@@ -6,6 +6,7 @@
 
 const NUM_COLORS = 10  // --color-N in style.css
 const MAX_MARKED_POINTS = 40
+const PLOTLY_CONFIG = {displayModeBar: false, showTips: false, doubleClick: "autosize"}
 
 let plotlyLoaded
 function loadPlotly() {
@@ -49,6 +50,7 @@ class Curves extends HTMLElement {
   #charts = new Map()
   #request = null
   #connection = null
+  #resizing = new ResizeObserver(charts => charts.forEach(({target}) => target.offsetWidth && Plotly.Plots.resize(target)))
 
   connectedCallback() {
     this.#connection = new AbortController()
@@ -63,7 +65,7 @@ class Curves extends HTMLElement {
   disconnectedCallback() {
     this.#connection.abort()
     this.#request?.abort()
-    for (const chart of this.#charts.values()) Plotly.purge(chart)
+    this.#removeCharts()
   }
 
   async #load() {
@@ -103,26 +105,34 @@ class Curves extends HTMLElement {
     this.querySelector("output").value = weight.toFixed(2)
     const titles = this.#panels.map(panel => panel.title)
     if (titles.join() !== [...this.#charts.keys()].join()) this.#createCharts(titles)
+    const lastStep = Math.max(1, ...this.#panels.flatMap(panel => panel.curves.map(curve => curve.line.steps.at(-1))))
     for (const panel of this.#panels) {
       const chart = this.#charts.get(panel.title)
       if (!chart?.isConnected) return
       const isNew = !chart.on
       const traces = panel.curves.flatMap(curve => buildTraces(curve, panel.is_noisy ? weight : 0))
-      const layout = buildLayout(panel, this.#range, isLogarithmic)
-      await Plotly.react(chart, traces, layout, {displayModeBar: false, responsive: true, showTips: false, doubleClick: "autosize"})
+      const layout = buildLayout(panel, this.#range ?? [-0.01 * lastStep, 1.01 * lastStep], isLogarithmic)
+      await Plotly.react(chart, traces, layout, PLOTLY_CONFIG)
       if (isNew) this.#listen(chart)
       await new Promise(resolve => setTimeout(resolve))  // the first chart appears before the others are drawn
     }
   }
 
-  #createCharts(titles) {
+  #removeCharts() {
+    this.#resizing.disconnect()
     for (const chart of this.#charts.values()) Plotly.purge(chart)
+  }
+
+  #createCharts(titles) {
+    this.#removeCharts()
     this.#charts = new Map(titles.map(title => [title, create("div", {className: "chart"})]))
-    const cards = titles.map(title => create("figure", {className: "card"}, create("figcaption", {}, title), this.#charts.get(title)))
+    const cards = [...this.#charts].map(([title, chart]) =>
+      create("figure", {className: "card"}, create("figcaption", {}, title), chart))
     this.querySelector(".charts").replaceChildren(...cards)
   }
 
   #listen(chart) {
+    this.#resizing.observe(chart)
     chart.on("plotly_relayout", change => {
       if (change["xaxis.autorange"]) this.#zoom(null)
       else if ("xaxis.range[0]" in change) this.#zoom([change["xaxis.range[0]"], change["xaxis.range[1]"]])
@@ -144,7 +154,7 @@ function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps
     mode: steps.length <= MAX_MARKED_POINTS ? "lines+markers" : "lines",
     line: {color, width: 1.5, dash: is_evaluation ? "dot" : "solid"},
     marker: {size: is_evaluation ? 7 : 4},
-    opacity: isSmoothed ? 0.3 : 1,
+    opacity: isSmoothed ? 0.4 : 1,
     showlegend: !isSmoothed,
     hovertemplate: "%{fullData.name}<br>step %{x:,}: <b>%{y:.4~g}</b><extra></extra>",
   }]
@@ -169,18 +179,31 @@ function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps
 function buildLayout(panel, range, isLogarithmic) {
   const [text, muted, grid, card] = ["--text", "--muted", "--line", "--card"].map(resolveColor)
   const axis = {gridcolor: grid, linecolor: grid, zeroline: false, automargin: true}
-  const lastStep = Math.max(...panel.curves.map(curve => curve.line.steps.at(-1) ?? 0))
-  const hasFewSteps = (range ? range[1] - range[0] : lastStep) < 8
+  const hasFewSteps = range[1] - range[0] < 8
   const hasOneRun = new Set(panel.curves.map(curve => curve.run)).size === 1
   return {
     margin: {l: 8, r: 12, t: 8, b: 8},
     font: {family: "system-ui, sans-serif", size: 11, color: muted},
     paper_bgcolor: card,
     plot_bgcolor: card,
-    xaxis: {...axis, title: {text: "step", standoff: 4}, showgrid: false, showline: true, dtick: hasFewSteps ? 1 : undefined, range: range?.slice(), autorange: !range},
-    yaxis: {...axis, type: isLogarithmic ? "log" : "linear", tickformat: ",.4~g", fixedrange: true, ticksuffix: " ", minorloglabels: "complete"},
+    xaxis: {
+      ...axis,
+      title: {text: "step", standoff: 2, font: {size: 11}},
+      range: [...range],
+      dtick: hasFewSteps ? 1 : undefined,
+      showgrid: false,
+      showline: true,
+    },
+    yaxis: {
+      ...axis,
+      type: isLogarithmic ? "log" : "linear",
+      tickformat: ",.4~g",
+      ticksuffix: " ",
+      minorloglabels: "complete",
+      fixedrange: true,
+    },
     showlegend: hasOneRun && panel.curves.length > 1,
-    legend: {orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "bottom", uirevision: "keep"},
+    legend: {orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "bottom", uirevision: "always"},
     // The nearest point in both directions, so that the tip of a spike can be hit among thousands of steps.
     hovermode: "closest",
     hoverdistance: 80,

@@ -33,3 +33,26 @@ def open_page(*, width: int = 1280, is_dark: bool = False) -> Iterator[Page]:
         yield page
         browser.close()
     assert errors == []
+
+
+def locate_point(page: Page, step: int, *, trace: int = 0) -> tuple[float, float]:
+    """Returns the position on the screen of a step in the first chart."""
+    page.locator(".chart").first.scroll_into_view_if_needed()
+    script = """([step, number]) => {
+        const chart = document.querySelector(".chart")
+        const {xaxis, yaxis} = chart._fullLayout ?? {}
+        const {left, top, width} = chart.getBoundingClientRect()
+        if (!xaxis || Math.abs(chart._fullLayout.width - width) > 1) return null  // not drawn or resized yet
+        const {x, y} = chart.data[number]
+        return [left + xaxis._offset + xaxis.d2p(step), top + yaxis._offset + yaxis.d2p(y[x.indexOf(step)])]
+    }"""
+    x, y = page.wait_for_function(script, arg=[step, trace]).json_value()
+    return x, y
+
+
+def click_point(page: Page, step: int) -> None:
+    """Points at a step of the first line, and clicks as soon as its label appears."""
+    page.mouse.move(*locate_point(page, step))
+    page.locator(".hovertext", has_text=f"step {step:,}:").wait_for()
+    page.mouse.down()
+    page.mouse.up()

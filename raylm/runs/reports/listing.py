@@ -7,7 +7,9 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.errors import ModelError, RunDirError
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import derive_model_name
 from raylm.runs.metrics import EVENTS_FILE, read_events
@@ -88,10 +90,26 @@ def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
 
 def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ: dotted key -> one value per run."""
-    trees = [flatten(_read_settings(run)) for run in runs]
+    trees = [flatten(_add_default_sections(_read_settings(run))) for run in runs]
     keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
     table = {key: [tree.get(key) for tree in trees] for key in keys}
     return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
+
+
+def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
+    """Adds the defaults of the sections that a run uses but has not set, because `lora: null` means rank 16 too."""
+    try:
+        config = load_config(TrainConfig, settings)
+    except ConfigError:  # it was edited, or has settings of a newer version of raylm
+        return settings
+    sections = {
+        "lora": (config.method.adapter, config.lora_or_default),
+        "lisa": (config.training.method == "lisa", config.lisa_or_default),
+        "fsdp": (config.strategy == "fsdp", config.fsdp_or_default),
+        "deepspeed": (config.strategy == "deepspeed", config.deepspeed_or_default),
+    }
+    used = {name: section.model_dump(mode="json") for name, (is_used, section) in sections.items() if is_used}
+    return settings | {name: defaults for name, defaults in used.items() if settings.get(name) is None}
 
 
 def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:

@@ -52,18 +52,22 @@ def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
     state = read_journal(folder)
     metric = state.metric or str(settings.get("metric") or "loss")
     mode = str(settings.get("mode") or infer_metric_mode(metric))
+    is_running = is_locked(folder / MARKER)
     trials = []
     for trial in state.rank_trials(mode):
         run_dir = locate_trial(folder, trial.number)
+        trial_state = trial.state
+        if is_running and not trial.has_ended:
+            trial_state = "running" if is_locked(run_dir / RUN_MARKER) else "waiting"
         trials.append(
             ListedTrial(
                 number=trial.number,
                 run=catalog.name(run_dir) if (run_dir / RUN_MARKER).is_file() else "",
-                state="running" if not trial.has_ended and is_locked(run_dir / RUN_MARKER) else trial.state,
+                state=trial_state,
                 reason=trial.reason,
                 best=trial.find_best_report(mode),
                 settings={key: format_value(value) for key, value in hide_secrets(trial.settings).items()},
             )
         )
     keys = list(dict.fromkeys(key for trial in trials for key in trial.settings))
-    return ListedSweep(name, is_locked(folder / MARKER), metric, mode, keys, trials)
+    return ListedSweep(name, is_running, metric, mode, keys, trials)

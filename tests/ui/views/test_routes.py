@@ -71,13 +71,13 @@ def test_a_damaged_run_is_listed_with_its_problem(client: TestClient, folder: Pa
 
 
 def test_a_comparison_has_the_settings_that_differ(client: TestClient, folder: Path) -> None:
-    write_run(folder / "a&b", [2], {"optimizer.learning_rate": 1e-3})
-    write_run(folder / "c #1", [1], {"optimizer.learning_rate": 1e-4})
+    write_run(folder / "a&b", [2], {"training.method": "lora", "optimizer.learning_rate": 1e-3})
+    write_run(folder / "c #1", [1], {"training.method": "lora", "optimizer.learning_rate": 1e-4, "lora.rank": 8})
     page = show(client, "compare", run=["a&b", "c #1"])
     assert page.tables[0] == [
-        ["run", "result", "step", "optimizer.learning_rate"],
-        ["a&b", "loss 2", "1", "0.001"],
-        ["c #1", "loss 1", "1", "0.0001"],
+        ["run", "result", "step", "lora.rank", "optimizer.learning_rate"],
+        ["a&b", "loss 2", "1", "16", "0.001"],
+        ["c #1", "loss 1", "1", "8", "0.0001"],
     ]
     (panel,) = client.get(f"/{page.find('raylm-curves')[0]['data-src']}").json()
     assert [curve["run"] for curve in panel["curves"]] == ["a&b", "c #1"]
