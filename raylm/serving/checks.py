@@ -2,7 +2,6 @@
 
 import logging
 import os
-import socket
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace
@@ -18,6 +17,7 @@ from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.utils.imports import load_function
 from raylm.utils.placement import Demand, Node, find_shortage, raise_or_wait
+from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)
 
@@ -122,11 +122,4 @@ def check_tls(cert_file: str, key_file: str) -> None:
 
 def check_port(host: str, port: int) -> None:
     """Raises ServingError if no process can listen on host:port."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as listener:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            listener.bind((host, port))
-        except OSError as error:
-            problem = f"cannot listen on this address: {error.strerror}."
-            raise ServingError(f"{host}:{port}", problem, "Set another port or host.") from None
+    bind_port(host, port).close()

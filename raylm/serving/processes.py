@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -88,9 +89,8 @@ def clean_up_processes(*, has_own_ray: bool = False) -> Iterator[ChildProcesses]
     children = ChildProcesses()
 
     def handle_sigterm(_signal_number: int, _frame: FrameType | None) -> NoReturn:
-        import ray
-
-        if has_own_ray and ray.is_initialized():
+        ray = sys.modules.get("ray")  # if it is not imported, it is not connected
+        if has_own_ray and ray and ray.is_initialized():
             children.record()
             address = ray.get_runtime_context().gcs_address
             threading.Thread(target=children.exit_if_ray_has_died, args=(address,), daemon=True).start()

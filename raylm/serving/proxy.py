@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import ApplicationConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
@@ -23,7 +23,7 @@ from raylm.serving.status import list_applications
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.placement import can_grow, list_nodes
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
-from raylm.utils.urls import LOOPBACK
+from raylm.utils.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
@@ -49,11 +49,7 @@ class HttpProxy:
     @property
     def url(self) -> str:
         """URL for clients on this machine."""
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
-        if ":" in host:  # IPv6
-            host = f"[{host}]"
-        scheme = "https" if self.has_tls else "http"
-        return f"{scheme}://{host}:{self.port}"
+        return make_local_url(self.host, self.port, has_tls=self.has_tls)
 
     def make_url(self, route_prefix: str) -> str:
         """Returns the URL of an application, without a final slash."""
@@ -61,11 +57,11 @@ class HttpProxy:
 
 
 @contextmanager
-def run_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
+def run_proxy(config: ApplicationConfig, *, is_autoscaled: bool = False) -> Iterator[HttpProxy]:
     """Calls `start_proxy`. If that has started Serve, calls `shut_down_if_empty` at the end of the block."""
     from ray.exceptions import RayError
 
-    proxy = start_proxy(config, detached=False)
+    proxy = start_proxy(config, detached=False, is_autoscaled=is_autoscaled)
     try:
         yield proxy
     finally:
@@ -77,13 +73,14 @@ def run_proxy(config: ServeConfig) -> Iterator[HttpProxy]:
                 shutil.rmtree(proxy.private_folder, ignore_errors=True)
 
 
-def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
+def start_proxy(config: ApplicationConfig, *, detached: bool, is_autoscaled: bool = False) -> HttpProxy:
     """Starts Serve on the connected cluster. If Serve already runs, uses it with its address and proxy.
 
     Raises ServingError if the port is in use, HAProxy is requested but not installed, TLS is requested and the running
     Serve has none, or the proxy does not start in time.
 
     detached: whether Serve keeps running after this process.
+    is_autoscaled: whether the number of replicas of the application changes.
     """
     from ray import serve
 
@@ -103,7 +100,7 @@ def start_proxy(config: ServeConfig, *, detached: bool) -> HttpProxy:
     private_folder = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, private_folder)
     may_be_upgraded = detached or not uses_local_ray()  # on a cluster, others may add applications to this Serve
-    drains = may_be_upgraded or any(model.is_autoscaled for model in (config, *config.models))
+    drains = may_be_upgraded or is_autoscaled
     variables = make_controller_environment(proxy, private_folder, port=config.port, drains=drains)
     tls = {"ssl_certfile": config.tls_cert_file, "ssl_keyfile": config.tls_key_file}
     try:
@@ -149,7 +146,7 @@ def shut_down_if_empty() -> bool:
         return True
 
 
-def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
+def choose_proxy(config: ApplicationConfig, *, num_nodes: int) -> str:
     """Returns `haproxy` or `python`. Raises ServingError if HAProxy is requested but not installed."""
     if config.tls_cert_file is not None:
         return "python"  # Ray's HAProxy template has no TLS, and the replicas behind it would use the certificate

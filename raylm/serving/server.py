@@ -113,7 +113,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         with startup, hold_application_lock(config.app_name):
             _check_application_is_new(plan)
             with hold_serve_lock():
-                proxy = cleanup.enter_context(run_proxy(config))
+                is_autoscaled = any(model.is_autoscaled for model in (config, *config.models))
+                proxy = cleanup.enter_context(run_proxy(config, is_autoscaled=is_autoscaled))
                 children.temporary_folder = proxy.private_folder
                 begin_phase(describe_loading(plan))
                 # With this revision, `raylm deploy` can roll back to the server. It replaces those of an earlier one.

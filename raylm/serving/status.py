@@ -3,9 +3,10 @@
 import logging
 import re
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import ApplicationConfig
 from raylm.errors import ServingError, last_line
 from raylm.serving.plan import ServePlan
 from raylm.utils.formatting import join_names
@@ -39,7 +40,7 @@ def describe_loading(plan: ServePlan) -> str:
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
 
-def submit_application(app: "Application", config: ServeConfig) -> None:
+def submit_application(app: "Application", config: ApplicationConfig) -> None:
     """Asks Serve to start or replace the application. Raises ServingError if Serve refuses it."""
     from ray import serve
     from ray.serve.exceptions import RayServeException
@@ -52,27 +53,34 @@ def submit_application(app: "Application", config: ServeConfig) -> None:
 
 
 def wait_for_application(plan: ServePlan, url: str) -> None:
-    """Returns when the submitted application responds at `url`, which includes its route prefix.
-
-    Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the engine's
-    reason as soon as Serve reports a failure, or after `start_timeout_s`.
-    """
+    """Calls `wait_until_responding` for a server of models. url: includes its route prefix."""
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"
+    wait_until_responding(plan.config, where, lambda: is_ready(url))
+
+
+def wait_until_responding(config: ApplicationConfig, where: str, responds: Callable[[], bool]) -> None:
+    """Returns when the submitted application runs and responds.
+
+    Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the replica's
+    reason as soon as Serve reports a failure, or after `start_timeout_s`.
+
+    where: names the application in errors.
+    """
     message = ""
-    deadline = time.monotonic() + plan.config.start_timeout_s
+    deadline = time.monotonic() + config.start_timeout_s
     while time.monotonic() < deadline:
-        if application := find_application(plan.config.app_name):
+        if application := find_application(config.app_name):
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
             previous = message
             message = "\n".join(filter(None, parts))
             if application.status == "DEPLOY_FAILED":
                 raise ServingError(where, extract_failure_reason(message))
-            if application.status == "RUNNING" and is_ready(url):
+            if application.status == "RUNNING" and responds():
                 return
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
                 logger.info("%s", message)
         time.sleep(_POLL_S)
-    raise ServingError(where, f"did not respond within {plan.config.start_timeout_s:g} s. {message}".strip())
+    raise ServingError(where, f"did not respond within {config.start_timeout_s:g} s. {message}".strip())
 
 
 def extract_failure_reason(message: str) -> str:

@@ -20,7 +20,7 @@ class ReadableResult:
     __dataclass_fields__: ClassVar[dict[str, dataclasses.Field[Any]]]
 
     def __str__(self) -> str:
-        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.repr}
         rows = [(name, f"{value:.4g}" if isinstance(value, float) else str(value)) for name, value in values.items()]
         return "\n".join(align_columns(rows))
 

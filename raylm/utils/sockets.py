@@ -1,4 +1,4 @@
-"""Short paths for Unix sockets in the user's temporary folder.
+"""Sockets of servers, and short paths for Unix sockets in the user's temporary folder.
 
 The path of a socket has at most 107 bytes, and TMPDIR is often long on clusters. The limit applies to the path as it is
 written, so a symbolic link is enough. Another folder would also move Ray's logs and spilled objects to another disk.
@@ -7,14 +7,29 @@ Links are never deleted: several processes share one, and Ray's messages and its
 
 import hashlib
 import os
+import socket
 import stat
 from contextlib import suppress
 from pathlib import Path
 
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, ServingError
 
 MAX_SOCKET_PATH_BYTES = 107
 _SHORT_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
+
+
+def bind_port(host: str, port: int) -> socket.socket:
+    """Returns a socket that is bound to host:port, and does not listen yet. Raises ServingError."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listener = socket.socket(family, socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.bind((host, port))
+    except OSError as error:
+        listener.close()
+        problem = f"cannot listen on this address: {error.strerror}."
+        raise ServingError(f"{host}:{port}", problem, "Set another port or host.") from None
+    return listener
 
 
 def shorten_for_socket(folder: str, socket_name: str) -> str:

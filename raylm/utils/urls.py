@@ -14,6 +14,8 @@ from typing import Any
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of hosts that only this machine can reach."""
+ALL_INTERFACES = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+"""Hosts with which a server listens on all addresses -> the loopback address among them."""
 _HIDDEN = "REMOVED"
 _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",
@@ -29,6 +31,15 @@ _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
 _SECRET_VALUE = re.compile(rf"({_SECRET_NAME}[\"']?\s*[=:]\s*).+", re.IGNORECASE | re.DOTALL)
 _KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
 """Keys of OpenAI and similar services, Hugging Face, GitHub and Slack."""
+
+
+def make_local_url(host: str, port: int, *, has_tls: bool) -> str:
+    """Returns the URL at which clients on this machine reach a server that listens on host:port."""
+    host = ALL_INTERFACES.get(host, host)
+    if ":" in host:  # IPv6
+        host = f"[{host}]"
+    scheme = "https" if has_tls else "http"
+    return f"{scheme}://{host}:{port}"
 
 
 def hide_secrets(value: Any) -> Any:

@@ -31,6 +31,7 @@ from raylm.serving.middleware.asgi import (
     make_error_body,
     send_body,
     send_json,
+    send_slash_redirect,
 )
 from raylm.serving.middleware.queue import RequestQueue
 from raylm.serving.middleware.rate_limit import RateLimiter
@@ -152,8 +153,7 @@ class AdmissionMiddleware:
             await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
             return
         if context.log["path"] == "" and scope["method"] == "GET":  # the page's relative URLs need the final slash
-            location = f"./{scope['path'].rpartition('/')[2]}/"
-            await send_body(send, 307, b"text/plain", b"", [(b"location", location.encode())])
+            await send_slash_redirect(scope, send)
             return
         if not self._authenticate(context):
             body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)

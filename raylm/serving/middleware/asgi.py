@@ -39,6 +39,12 @@ async def send_body(send: Send, status: int, media_type: bytes, body: bytes, hea
     await send({"type": "http.response.body", "body": body})
 
 
+async def send_slash_redirect(scope: Scope, send: Send) -> None:
+    """Redirects from a route prefix to the same path with a final slash, which the relative URLs of a page need."""
+    location = f"./{scope['path'].rpartition('/')[2]}/"
+    await send_body(send, 307, b"text/plain", b"", [(b"location", location.encode())])
+
+
 def is_preflight(scope: Scope) -> bool:
     """Returns whether the request is a CORS preflight.
 
