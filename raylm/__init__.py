@@ -20,7 +20,7 @@ from raylm.errors import (
     TrainingError,
 )
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
-from raylm.sdk.serving import delete_records, deploy, serve, verify
+from raylm.sdk.serving import delete_records, deploy, serve, serve_ui, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
 from raylm.sdk.weights import distill_draft, export_gguf, extend_vocabulary, merge_adapter, push_to_hub, quantize
 from raylm.version import __version__
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
         ScheduleConfig,
         TrainerConfig,
     )
+    from raylm.config.ui import UiConfig
     from raylm.config.vocabulary import VocabularyConfig
     from raylm.data.sources.records import DeletedRecords
     from raylm.evaluation.judge import JudgeResult
@@ -68,6 +69,7 @@ if TYPE_CHECKING:
     from raylm.training.run import TrainResult
     from raylm.training.session import Session
     from raylm.tuning.results import SweepResult
+    from raylm.ui.server.run import UiEndpoint
     from raylm.weights.draft_training import DistillResult
     from raylm.weights.gguf_export import GgufResult
     from raylm.weights.merge import MergeResult
@@ -144,6 +146,8 @@ __all__ = [
     "TrainResult",
     "TrainerConfig",
     "TrainingError",
+    "UiConfig",
+    "UiEndpoint",
     "Verification",
     "VocabularyConfig",
     "VocabularyResult",
@@ -168,6 +172,7 @@ __all__ = [
     "replay",
     "score",
     "serve",
+    "serve_ui",
     "sweep",
     "train",
     "verify",
@@ -199,6 +204,7 @@ _CLASSES = {
         "ScheduleConfig",
         "TrainerConfig",
     ],
+    "raylm.config.ui": ["UiConfig"],
     "raylm.config.vocabulary": ["VocabularyConfig"],
     "raylm.data.sources.records": ["DeletedRecords"],
     "raylm.evaluation.judge": ["JudgeResult"],
@@ -216,6 +222,7 @@ _CLASSES = {
     "raylm.training.run": ["TrainResult"],
     "raylm.training.session": ["Session"],
     "raylm.tuning.results": ["SweepResult"],
+    "raylm.ui.server.run": ["UiEndpoint"],
     "raylm.weights.draft_training": ["DistillResult"],
     "raylm.weights.gguf_export": ["GgufResult"],
     "raylm.weights.merge": ["MergeResult"],

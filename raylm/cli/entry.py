@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 
 import raylm
-from raylm.cli import data, draft, evaluation, inference, runs, serving, training, weights
+from raylm.cli import data, draft, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, suggest_name
 from raylm.utils.display import make_log_formatter
@@ -25,6 +25,7 @@ from raylm.utils.display import make_log_formatter
 _COMMANDS = (
     training.add,
     serving.add,
+    ui.add,
     inference.add,
     evaluation.add,
     draft.add_distillation,

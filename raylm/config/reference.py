@@ -24,6 +24,7 @@ from raylm.config.serving import ServeConfig
 from raylm.config.speculative import DistillDraftConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
+from raylm.config.ui import UiConfig
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.errors import ConfigError, suggest_name
 
@@ -31,6 +32,7 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
     "train": TrainConfig,
     "sweep": SweepConfig,
     "serve": ServeConfig,
+    "ui": UiConfig,
     "generate": GenerateConfig,
     "score": ScoreConfig,
     "evaluate": EvaluateConfig,

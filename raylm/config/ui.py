@@ -1,15 +1,45 @@
 """Configuration of `raylm ui`."""
 
-from typing import Annotated
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
 
-from pydantic import BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import Location
 from raylm.config.data import wrap_in_list
-from raylm.config.serving import AbsoluteLocation
+from raylm.config.load import Overrides, load_config
+from raylm.config.serving import AbsoluteLocation, ApplicationConfig
+
+_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
+AUTHORITY = re.compile(rf"(?P<name>{_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
+"""A host name or an IP address, with an optional port, as in the header `Host`."""
 
 
-class UiConfig(BaseConfig):
+def _check_server(url: str) -> str:
+    if not re.fullmatch(rf"https?://{AUTHORITY.pattern}(/[^\s?#]*)?", url, AUTHORITY.flags):
+        raise ValueError("is not the URL of a server. Write it as http://127.0.0.1:8000, without a password or query")
+    return url
+
+
+def _normalize_host(host: str) -> str:
+    bracketed = f"[{host}]" if host.count(":") > 1 and not host.startswith("[") else host
+    if not re.fullmatch(_NAME, bracketed, AUTHORITY.flags):
+        raise ValueError(f"{host!r} is not a host. Write a name or an IP address, without scheme, port and wildcards")
+    return host.lower().strip("[]")
+
+
+def _normalize_origin(origin: str) -> str:
+    """Returns an origin as a browser sends it."""
+    if not re.fullmatch(rf"https?://{AUTHORITY.pattern}/?", origin, AUTHORITY.flags):
+        raise ValueError("is not an origin. Write it as https://ui.example.com:8443, without a path and wildcards")
+    origin = origin.lower().removesuffix("/")
+    return origin.removesuffix(":443" if origin.startswith("https:") else ":80")
+
+
+class UiConfig(ApplicationConfig):
     """Configuration of `raylm ui`: the folder with the runs, and what users of the page and its API may do.
 
     Example:
@@ -23,9 +53,48 @@ class UiConfig(BaseConfig):
     models: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
     """Hub ids or folders of the models that may be trained. Default: the models of the recipes, and
     SmolLM2-135M-Instruct."""
-    servers: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
+    servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
     """URLs of the servers that the chat may use, such as http://127.0.0.1:8000."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum size of an uploaded file in MiB."""
+    token_file: AbsoluteLocation | None = None
+    """File with the token, which then stays the same after a restart. If it does not exist, it is created with a random
+    token. Default: a new token at each start."""
+    allowed_hosts: Annotated[
+        tuple[Annotated[str, AfterValidator(_normalize_host)], ...], BeforeValidator(wrap_in_list)
+    ] = ()
+    """Further names or IP addresses under which clients may reach the page (header `Host`), with any port. Always
+    allowed: loopback addresses and `host`; with host=0.0.0.0, all IP addresses and the name of this machine."""
+    allowed_origins: Annotated[
+        tuple[Annotated[str, AfterValidator(_normalize_origin)], ...], BeforeValidator(wrap_in_list)
+    ] = ()
+    """Addresses at which browsers open the page if a reverse proxy changes the header `Host`, such as
+    https://ui.example.com. By default, the header `Origin` must have the same host and port as `Host`."""
+    app_name: str = "raylm-ui"
+    """On a cluster: name of the Serve application."""
+    route_prefix: str = "/ui"
+    """On a cluster: path below which the page responds. Without a cluster, the page is at `/`."""
+    host: str = Field(default="127.0.0.1", min_length=1)
+    """Address to listen on. If Ray Serve already runs on the cluster, its address is used."""
+    port: int = Field(default=8300, ge=1, le=65535)
+    """Port to listen on. On a cluster, all Serve applications share one port, and the default is 8000 as for
+    `raylm serve`."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
+    """Address of a running Ray cluster. Default: the cluster of RAY_ADDRESS or of the current Ray job; otherwise the
+    page runs without Ray."""
+
+    @field_validator("folder")
+    @classmethod
+    def check_folder(cls, folder: str) -> str:
+        if "://" in folder:
+            raise ValueError("is a URI. Set it to a folder")
+        return folder
+
+
+def load_ui_config(source: str | Path | Mapping[str, Any] | UiConfig, overrides: Overrides = ()) -> UiConfig:
+    """Returns the configuration of `raylm ui`.
+
+    source: a folder, or a source that `load_config` accepts. Raises ConfigError.
+    """
+    is_folder = isinstance(source, str | os.PathLike) and not os.fspath(source).endswith((".yaml", ".yml"))
+    return load_config(UiConfig, {"folder": source} if is_folder else source, overrides)

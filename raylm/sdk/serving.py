@@ -1,4 +1,4 @@
-"""Serves models."""
+"""Serves models, and the page of `raylm ui`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from raylm.utils.display import shows_log
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.serving import ServeConfig
+    from raylm.config.ui import UiConfig
     from raylm.data.sources.records import DeletedRecords
     from raylm.serving.deploy import Deployment
     from raylm.serving.server import Endpoint
     from raylm.serving.verify import Verification
+    from raylm.ui.server.run import UiEndpoint
 
 
 @shows_log
@@ -75,6 +77,37 @@ def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overr
     from raylm.serving.deploy import deploy_app
 
     return deploy_app(resolved)
+
+
+@shows_log
+def serve_ui(
+    folder: str | Path | Mapping[str, Any] | UiConfig = "runs", overrides: Overrides = ()
+) -> AbstractContextManager[UiEndpoint]:
+    """Serves the page and the API of `raylm ui` until the end of a `with` block (docs/ui.md).
+
+    Args:
+        folder: The folder with the runs. Or the whole configuration: a YAML file, a mapping or a `UiConfig`.
+        overrides: Settings of the page, as in `train`.
+
+    Returns:
+        A context manager that yields the endpoint when it responds. Runs continue after its end.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid, or the folder or the token cannot be used.
+        ClusterError: The cluster cannot be reached.
+        ServingError: The page cannot start, for example because its port is in use.
+
+    Example:
+        with raylm.serve_ui("runs") as page:
+            client = openai.OpenAI(base_url=f"{page.url}/v1", api_key=page.token)
+            print(client.fine_tuning.jobs.list())
+    """
+    from raylm.config.ui import load_ui_config
+
+    resolved = load_ui_config(folder, overrides)
+    from raylm.ui.server.run import run_ui
+
+    return run_ui(resolved)
 
 
 def verify(url: str, model: str | Path, api_key: str | None = None) -> Verification:

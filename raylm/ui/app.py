@@ -1,21 +1,19 @@
 """The FastAPI application of `raylm ui`."""
 
-from fastapi import FastAPI, Request
-from fastapi.responses import HTMLResponse, Response
+from fastapi import FastAPI
+from fastapi.responses import HTMLResponse
 
 from raylm.config.ui import UiConfig
-from raylm.errors import RaylmError
 from raylm.pages.render import render, render_document
-from raylm.serving.middleware.asgi import make_error_body
-from raylm.ui.folder import NotFoundError
+from raylm.ui.errors import add_error_handlers
 
 _SCRIPTS = ("ui/shell.js",)
 
 
 def create_app(config: UiConfig) -> FastAPI:
-    """Returns all routes, without the checks of token, host and origin."""
+    """Returns all routes, without the checks of token, host and origin (server/guard.py)."""
     app = FastAPI(title="raylm", docs_url=None, redoc_url=None)
-    app.add_exception_handler(RaylmError, _respond_with_error)
+    add_error_handlers(app)
     shell = render("ui/shell.html.jinja", config=config)
     page = render_document("raylm", shell, scripts=_SCRIPTS, is_served=True)
 
@@ -24,9 +22,3 @@ def create_app(config: UiConfig) -> FastAPI:
         return HTMLResponse(page)
 
     return app
-
-
-def _respond_with_error(request: Request, error: RaylmError) -> Response:
-    """Responds with the message of the command line, in OpenAI's format."""
-    status = 404 if isinstance(error, NotFoundError) else 400
-    return Response(make_error_body(str(error), "invalid_request_error", status), status, media_type="application/json")

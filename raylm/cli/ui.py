@@ -1,0 +1,59 @@
+"""The command ui."""
+
+import json
+import os
+import sys
+import tempfile
+from argparse import Namespace
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
+
+import raylm
+from raylm.cli.arguments import Commands, add_command, add_overrides
+
+if TYPE_CHECKING:
+    from raylm.ui.server.run import UiEndpoint
+
+
+def add(commands: Commands) -> None:
+    """Declares ui."""
+    ui = add_command(commands, "ui", _serve_ui, "serve a web page and an API to train, compare runs and chat")
+    ui.add_argument("folder", nargs="?", help="folder with the runs (default: runs), or YAML configuration")
+    ui.add_argument("--read-only", action="store_true", help="refuse uploads, and do not start or stop runs")
+    add_overrides(ui, "raylm.config.ui:UiConfig")
+
+
+def _serve_ui(options: Namespace) -> None:
+    from raylm.config.ui import load_ui_config
+
+    folder = options.folder
+    settings = list(options.overrides)
+    if folder and "=" in folder and not os.path.exists(folder):  # a setting, because FOLDER is optional
+        settings.insert(0, folder)
+        folder = None
+    if options.read_only:
+        settings.append("read_only=true")
+    config = load_ui_config(folder or {}, settings)
+    with raylm.serve_ui(config) as page, ExitStack() as cleanup:
+        token_file = config.token_file
+        # A file or a pipe is a log, as that of a Ray job, a container or systemd. Only a terminal gets the token.
+        shows_token = sys.stdout.isatty() and not options.json
+        if not shows_token and token_file is None:
+            private_file = cleanup.enter_context(tempfile.NamedTemporaryFile("w", prefix="raylm-ui-token-"))
+            print(page.token, file=private_file, flush=True)
+            token_file = private_file.name
+        try:
+            if options.json:
+                print(json.dumps({"url": page.url, "folder": page.folder, "token_file": token_file}), flush=True)
+            else:
+                print(_describe_page(page, None if shows_token else token_file), flush=True)
+            page.wait()
+        except KeyboardInterrupt:
+            print("stopping; runs continue", file=sys.stderr)
+
+
+def _describe_page(page: "UiEndpoint", token_file: str | None) -> str:
+    """Returns how to open the page. token_file: named in place of the token, unless it is None."""
+    if token_file is None:
+        return f"{page.folder} is shown at this address (ctrl-c stops the page):\n{page.login_url}"
+    return f"{page.folder} is shown at {page.url}/\nThe token is in {token_file}, because this output may be a log."

@@ -1,0 +1,55 @@
+"""Responses to failed requests. All of them have OpenAI's format, so the page and the `openai` client show them."""
+
+from collections.abc import Mapping
+
+from fastapi import FastAPI, Request
+from fastapi.exceptions import RequestValidationError
+from fastapi.responses import Response
+from starlette.exceptions import HTTPException
+
+from raylm.errors import RaylmError
+from raylm.serving.middleware.asgi import make_error_body
+from raylm.ui.folder import NotFoundError
+
+
+def add_error_handlers(app: FastAPI) -> None:
+    """Replaces FastAPI's own responses to errors."""
+    app.exception_handler(RaylmError)(_respond_with_error)
+    app.exception_handler(RequestValidationError)(_respond_to_invalid_request)
+    app.exception_handler(HTTPException)(_respond_with_status)
+    app.exception_handler(Exception)(_respond_to_bug)
+
+
+def make_error_response(
+    status: int, message: str, *, param: str | None = None, headers: Mapping[str, str] | None = None
+) -> Response:
+    """Returns a response with OpenAI's error object. param: the field of the request that is wrong."""
+    error_type = "server_error" if status >= 500 else "invalid_request_error"
+    return Response(make_error_body(message, error_type, status, param), status, headers, "application/json")
+
+
+def _respond_with_error(request: Request, error: RaylmError) -> Response:
+    """Responds with the message of the command line."""
+    return make_error_response(404 if isinstance(error, NotFoundError) else 400, str(error))
+
+
+def _respond_to_invalid_request(request: Request, error: RequestValidationError) -> Response:
+    """Names each field that is wrong. The values are not repeated, because they can be large."""
+    faults = error.errors()
+    if faults[0]["type"] == "json_invalid":
+        return make_error_response(400, "The request body is not valid JSON.")
+    # A location starts with the part of the request, such as `body` or `query`.
+    fields = [".".join(map(str, fault["loc"][1:] or fault["loc"])) for fault in faults]
+    problems = [fault["msg"].removeprefix("Value error, ").rstrip(".") for fault in faults]
+    message = " ".join(f"{field}: {problem}." for field, problem in zip(fields, problems, strict=True))
+    return make_error_response(400, message, param=fields[0])
+
+
+def _respond_with_status(request: Request, error: HTTPException) -> Response:
+    message = f"{request.method} {request.url.path}: {error.detail}"
+    return make_error_response(error.status_code, message, headers=error.headers)
+
+
+def _respond_to_bug(request: Request, error: Exception) -> Response:
+    """Starlette raises the error again after this response, so the server logs its traceback."""
+    return make_error_response(500, "The request failed because of a bug in raylm. The server's log has the details.")

@@ -1,0 +1,126 @@
+"""Access control of `raylm ui`: one ASGI middleware around all routes, so that a new route is protected too.
+
+`AdmissionMiddleware` of the servers is not used, because it reads each body into memory, and uploads are large.
+"""
+
+from dataclasses import dataclass
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from raylm.config.serving import LimitsConfig
+from raylm.config.ui import UiConfig
+from raylm.serving.middleware.api_keys import ApiKey, find_key
+from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send, get_route, send_slash_redirect
+from raylm.ui.errors import make_error_response
+from raylm.ui.server.addresses import describe_address_problem
+
+CHALLENGE = 'Bearer realm="raylm ui"'
+"""The header `WWW-Authenticate` of a response with status 401."""
+_OPEN_REQUESTS = (("GET", ""), ("GET", "/"), ("GET", "/plotly.min.js"))
+"""Methods and routes that need no token. A browser sends none when it loads a page, and they contain no data."""
+_CHAT_REQUESTS = (("POST", "/v1/chat/completions"), ("POST", "/v1/feedback"))
+_UPLOAD_REQUEST = ("POST", "/v1/files")
+_FORM_BYTES = 1024
+"""Space for the parts of an upload other than the file's content."""
+_HEADERS = {
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cross-origin-opener-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+}
+_PAGE_POLICY = (
+    "frame-ancestors 'none'"  # the page contains the rest of its policy, but this part works only as a header
+)
+_DATA_POLICY = f"default-src 'none'; sandbox; {_PAGE_POLICY}"
+
+
+@dataclass(frozen=True, slots=True)
+class _BodyLimit:
+    """Maximum size of a request body. refusal: the message for a larger one."""
+
+    max_bytes: int
+    refusal: str
+
+
+class AccessGuard:
+    """Refuses requests with a foreign host or origin, without the token, that change something although `read_only` is
+    set, or whose body is too large. Adds security headers to all responses.
+
+    key: the digest of the token.
+    """
+
+    def __init__(self, app: App, config: UiConfig, key: ApiKey) -> None:
+        self._app = app
+        self._config = config
+        self._key = key
+        self._upload_limit = _BodyLimit(
+            int(config.max_upload_mib * 2**20) + _FORM_BYTES,
+            f"The file is larger than {config.max_upload_mib:g} MiB. The operator can raise max_upload_mib.",
+        )
+        limits = LimitsConfig()  # as in `raylm serve`, because chat messages can contain images
+        refusal = f"The request body is larger than {limits.max_request_mib:g} MiB."
+        self._default_limit = _BodyLimit(limits.max_request_bytes, refusal)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await self._app(scope, receive, send)
+            return
+        if scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+            return
+        route = get_route(scope)
+        request = (scope["method"], route)
+        limit = self._upload_limit if request == _UPLOAD_REQUEST else self._default_limit
+        send = _add_security_headers(send, _PAGE_POLICY if route == "/" else _DATA_POLICY)
+        if refusal := self._find_refusal(request, Headers(scope=scope), limit):
+            await refusal(scope, receive, send)
+        elif route == "":
+            await send_slash_redirect(scope, send)
+        else:
+            await self._app(scope, _limit_body(receive, limit), send)
+
+    def _find_refusal(self, request: tuple[str, str], headers: Headers, limit: _BodyLimit) -> Response | None:
+        """Returns the response to a request that is not allowed. Does not read its body. request: method and route."""
+        if problem := describe_address_problem(headers, self._config):
+            return make_error_response(403, problem)
+        authorization = headers.get("authorization", "").encode("latin-1")
+        if request not in _OPEN_REQUESTS and find_key([self._key], authorization) is None:
+            message = "The token of raylm ui is missing or wrong. Without token_file, it changes at each start."
+            return make_error_response(401, message, headers={"www-authenticate": CHALLENGE})
+        method, _ = request
+        if self._config.read_only and method not in ("GET", "HEAD") and request not in _CHAT_REQUESTS:
+            return make_error_response(403, "This page is read-only. The operator can start it without --read-only.")
+        length = headers.get("content-length", "")
+        if length.isdecimal() and int(length) > limit.max_bytes:
+            return make_error_response(413, limit.refusal)
+        return None
+
+
+def _limit_body(receive: Receive, limit: _BodyLimit) -> Receive:
+    """Returns a `receive` that counts the bytes of the body, because a request need not declare its length."""
+    num_bytes = 0
+
+    async def receive_within_limit() -> Message:
+        nonlocal num_bytes
+        message = await receive()
+        num_bytes += len(message.get("body", b""))
+        if num_bytes > limit.max_bytes:
+            raise HTTPException(413, limit.refusal)  # FastAPI would turn any other error into status 400
+        return message
+
+    return receive_within_limit
+
+
+def _add_security_headers(send: Send, policy: str) -> Send:
+    """Returns a `send` that adds the headers to a response. A route can allow caching with its own `Cache-Control`."""
+
+    async def send_with_headers(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            headers = MutableHeaders(scope=message)
+            headers.update({**_HEADERS, "content-security-policy": policy})
+            headers.setdefault("cache-control", "no-store")
+        await send(message)
+
+    return send_with_headers
