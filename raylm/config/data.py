@@ -184,6 +184,9 @@ class DataConfig(BaseConfig):
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
     allow_special_tokens: bool = False
     """Turn the names of control tokens in messages into control tokens. If false, they stay text."""
+    allow_image_paths: bool = True
+    """Read the files and URLs that rows name as images. If false, such a row is malformed, and images must be `data:`
+    URLs. Set it to false for rows from people who may not read the files of the machine."""
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to read from each dataset: the first ones in the order of its files."""
     sample: float = Field(default=1.0, gt=0, le=1)

@@ -22,11 +22,8 @@ from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.controller import SweepController, TrialPlan
 from raylm.tuning.journal import TrialReport
 from raylm.tuning.trainable import SweepTrial
-from raylm.utils.cluster import set_default_variables
+from raylm.utils.cluster import HEAD, set_default_variables
 
-HEAD = "node:__internal_head__"
-"""Resource of the head node of every Ray cluster, with an amount of 1. The processes of trials run there, because they
-only start workers and read files."""
 _TUNE_ENVIRONMENT = {
     "RAY_AIR_NEW_OUTPUT": "0",  # otherwise it prints in spite of verbose=0
     "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",
@@ -40,6 +37,7 @@ _TUNE_ENVIRONMENT = {
 def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *, concurrency: int) -> None:
     """Runs trials until the controller has no more. data: prepared datasets by `data_key`. Raises the error of a
     searcher or scheduler."""
+    # The processes of trials run on the head node, because they only start workers and read files.
     resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
     trainable = tune.with_parameters(SweepTrial, data=dict(data), objects=list_object_names(controller.config))
     with set_default_variables(_TUNE_ENVIRONMENT):

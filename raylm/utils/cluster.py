@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+HEAD = "node:__internal_head__"
+"""Resource of the head node of every Ray cluster, with an amount of 1."""
 STARTING_RAY = "starting Ray"
 CONNECTING_TO_RAY = "connecting to Ray"
 _OWN_RAY = "RAYLM_OWN_RAY"

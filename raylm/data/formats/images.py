@@ -76,9 +76,14 @@ def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> li
 class ImageTokenExpander:
     """Inserts the placeholder tokens of images into rendered conversations, as the processor of the model does."""
 
-    def __init__(self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None) -> None:
+    def __init__(
+        self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None, *, allow_paths: bool
+    ) -> None:
         """load_processor: returns the processor of the model, or its tokenizer if it accepts only text. Called for the
-        first row with images. None to reject these rows."""
+        first row with images. None to reject these rows.
+        allow_paths: `data.allow_image_paths`.
+        """
+        self._allow_paths = allow_paths
         self._load_processor = load_processor
         self._cached_inspect = lru_cache(maxsize=1024)(inspect_image)
         self._cached_expand = lru_cache(maxsize=4096)(self._expand)
@@ -127,12 +132,12 @@ class ImageTokenExpander:
         cannot be used, or if the template did not write one position for each image.
         """
         self.num_conversations += 1
-        token = get_placeholder_token(self._processor)
         images = [
-            (turn, locate_image(reference, dataset))
+            (turn, self._locate(reference, dataset))
             for turn, message in enumerate(messages)
             for reference in message.get("images", ())
         ]
+        token = get_placeholder_token(self._processor)
         result = []
         for sequence in sequences:
             last_turn = max(segment.turn for segment in sequence)
@@ -156,6 +161,13 @@ class ImageTokenExpander:
                     parts += [Segment(self._cached_expand(size), False, image=image), replace(segment, text=text)]
             result.append([part for part in parts if part.text])
         return result
+
+    def _locate(self, reference: str, dataset: str) -> str:
+        """Returns the location of an image. Training opens only locations that this method has returned."""
+        if not self._allow_paths and not reference.startswith("data:"):
+            problem = "names an image by a path or URL, which data.allow_image_paths=false forbids."
+            raise RowProblem(problem, "Write the image as a data: URL.")
+        return locate_image(reference, dataset)
 
     def _expand(self, size: tuple[int, int]) -> str:
         """Returns the text that the processor writes for an image of this size."""

@@ -104,7 +104,7 @@ class RowTokenizer:
         self._files = files
         self._encoder = Encoder(tokenizer)
         self._vocab_size = len(tokenizer)
-        self._images = ImageTokenExpander(load_processor)
+        self._images = ImageTokenExpander(load_processor, allow_paths=config.allow_image_paths)
         self.renderer = RowRenderer(tokenizer, config, files, templates, self._images)
 
     @property

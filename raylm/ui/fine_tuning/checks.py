@@ -1,0 +1,71 @@
+"""Checks a job before it exists: everything that `raylm plan` checks, and every row of its files.
+
+`raylm train` finds a bad row only after it has started Ray. Here, all rows are tokenized in the thread of the request,
+so that the request can be refused. The cost: a large file delays the response, and is tokenized again by the run.
+"""
+
+import tempfile
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from raylm.config.train import TrainConfig
+
+if TYPE_CHECKING:
+    from raylm.data.preview import PreviewRow
+    from raylm.data.sources.resolve import SourceFile
+    from raylm.data.tokenization.report import DataReport
+    from raylm.training.resolve import ResolvedRun
+
+_NUM_PREVIEW_ROWS = 3
+_IMPORT_LOCK = threading.Lock()
+"""transformers imports its modules on first use, which fails if two threads do it at the same time."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedRows:
+    """The counts of the training file, and its first rows as the model sees them."""
+
+    report: "DataReport"
+    preview: "list[PreviewRow]"
+
+
+def check_rows(config: TrainConfig) -> CheckedRows:
+    """Returns the counts of the training rows. Raises the RaylmError with which `raylm train` would stop."""
+    # The page checks a job after each change, and these settings have no effect on the rows.
+    return _check_cached(config.model_dump_json(exclude_unset=True, exclude={"optimizer", "run"}))
+
+
+@lru_cache(maxsize=16)
+def _check_cached(config_json: str) -> CheckedRows:
+    config = TrainConfig.model_validate_json(config_json)
+    with _IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
+        from raylm.data.preview import preview_rows
+        from raylm.training.checks import check_planned_run
+
+        run = config.run.model_copy(update={"dir": empty_run_dir})
+        resolved = check_planned_run(config.model_copy(update={"run": run}))
+    report = _check_files(resolved, resolved.train_files)
+    if resolved.eval_files:
+        _check_files(resolved, resolved.eval_files)
+    return CheckedRows(report, list(preview_rows(resolved.config.data, resolved.tokenizer, count=_NUM_PREVIEW_ROWS)))
+
+
+def _check_files(resolved: "ResolvedRun", files: "Sequence[SourceFile]") -> "DataReport":
+    """Tokenizes the only file of a dataset, and keeps no tokens."""
+    from raylm.data.sources.raw_tables import read_files
+    from raylm.data.tokenization.report import make_table
+    from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
+    from raylm.data.tokenization.source import build_row_tokenizer
+
+    (file,) = files
+    assert file.dataset is not None
+    data = resolved.config.data
+    tokenizer = build_row_tokenizer(files, data, resolved.tokenizer)
+    heads = [tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files([0], files, data, seed=0)]
+    _, report = make_table(heads, files, [file.dataset])
+    report.check(file.path, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
+    report.check_kind(file.path, resolved.config.objective)
+    return report

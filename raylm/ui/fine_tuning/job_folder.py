@@ -1,0 +1,151 @@
+"""The files of one job, which the server and the runner share.
+
+job.json        the request, and the values of `auto` (JobRecord)
+job.yaml        the configuration of `raylm train`
+events.jsonl    the history (JobEvent). Each start or resumption is an attempt, which begins with `queued`
+attempt-N.log   the output of `raylm train`
+lock            locked while a process of the job exists, so a killed job never seems to run
+"""
+
+import re
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel
+
+from raylm.errors import last_line
+from raylm.runs.metrics import EventsWriter, read_events
+from raylm.runs.run_dir import RunDir
+from raylm.ui.fine_tuning.request import JobRequest
+
+RECORD_FILE = "job.json"
+JobState = Literal["queued", "running", "stopping", "paused", "succeeded", "failed", "cancelled"]
+ACTIVE_STATES = ("queued", "running", "stopping")
+_LOG_TAIL_BYTES = 2**15
+
+
+class JobRecord(BaseModel):
+    """The part of a job that never changes."""
+
+    id: str
+    created_at: float
+    run_name: str
+    """Name of the run directory, and of the fine-tuned model."""
+    request: JobRequest
+    rows_per_step: int
+
+
+class JobEvent(BaseModel):
+    """A change of the state. The server writes `queued`, `stopping` and `cancelled`, and the runner the others."""
+
+    phase: JobState
+    time: float
+    error: str = ""
+    is_ray_job: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class JobHistory:
+    """The events of a job, oldest first. There is at least one."""
+
+    events: list[JobEvent]
+
+    @property
+    def attempt(self) -> int:
+        """Number of the last attempt, from 1."""
+        return sum(event.phase == "queued" for event in self.events)
+
+    @property
+    def attempt_events(self) -> list[JobEvent]:
+        """The events of the last attempt."""
+        start = max(index for index, event in enumerate(self.events) if event.phase == "queued")
+        return self.events[start:]
+
+    @property
+    def end(self) -> JobEvent | None:
+        """The event with which the runner has ended the last attempt. None while it runs, or if it was killed."""
+        return self.find("paused", "succeeded", "failed")
+
+    def find(self, *phases: JobState) -> JobEvent | None:
+        """Returns the first event of the last attempt with one of the phases."""
+        return next((event for event in self.attempt_events if event.phase in phases), None)
+
+
+@dataclass(frozen=True, slots=True)
+class JobFolder:
+    """The folder of a job."""
+
+    path: Path
+
+    @property
+    def yaml(self) -> Path:
+        """Configuration of `raylm train`."""
+        return self.path / "job.yaml"
+
+    @property
+    def lock(self) -> Path:
+        """File that the processes of the job lock."""
+        return self.path / "lock"
+
+    def locate_log(self, attempt: int) -> Path:
+        """Returns the file with the output of an attempt."""
+        return self.path / f"attempt-{attempt}.log"
+
+    def locate_run(self, record: JobRecord) -> RunDir:
+        """Returns the run directory, which is in the folder of the runs: the parent of `.raylm-ui/jobs`."""
+        return RunDir(self.path.parents[2] / record.run_name)
+
+    def list_others(self) -> "list[JobFolder]":
+        """Returns the other jobs in the folder of the runs."""
+        return [folder for folder in list_job_folders(self.path.parent) if folder != self]
+
+    def read_record(self) -> JobRecord:
+        """Returns the content of job.json."""
+        return JobRecord.model_validate_json((self.path / RECORD_FILE).read_bytes())
+
+    def read_history(self) -> JobHistory:
+        """Returns the content of events.jsonl."""
+        return JobHistory([JobEvent.model_validate(line) for line in read_events(self.path)])
+
+    def append(self, phase: JobState, **details: str | bool) -> None:
+        """Appends an event that happens now. details: fields of JobEvent."""
+        EventsWriter(self.path).write(phase, **details)
+
+    def read_log_tail(self, attempt: int) -> str:
+        """Returns the end of the output of an attempt."""
+        try:
+            with self.locate_log(attempt).open("rb") as file:
+                file.seek(max(0, file.seek(0, 2) - _LOG_TAIL_BYTES))
+                return file.read().decode(errors="replace")
+        except FileNotFoundError:
+            return ""
+
+    def find_outcome(self, exit_code: int | None) -> tuple[JobState, str]:
+        """Returns the state after the last attempt, and its error or "".
+
+        exit_code: of `raylm train`; negative for a signal, and None if the runner was killed.
+        """
+        history = self.read_history()
+        if any(event["phase"] == "done" for event in read_events(self.locate_run(self.read_record()).path)):
+            return "succeeded", ""
+        if exit_code in (0, -signal.SIGTERM, 128 + signal.SIGTERM):  # also a stop that did not come from the server
+            return "paused", ""
+        error = _describe_error(exit_code, self.read_log_tail(history.attempt))
+        return "paused" if history.find("stopping") else "failed", error
+
+
+def list_job_folders(root: Path) -> list[JobFolder]:
+    """Returns the jobs in `.raylm-ui/jobs`. job.json is written last, so a folder without it is not a job."""
+    return [JobFolder(record.parent) for record in root.glob(f"*/{RECORD_FILE}")]
+
+
+def _describe_error(exit_code: int | None, log: str) -> str:
+    """Returns the message of the command line, or why there is none."""
+    _, *messages = re.split(r"^error: ", log, flags=re.MULTILINE)
+    if messages:
+        return str(messages[-1]).strip()
+    if exit_code is None or exit_code < 0:
+        return "The job was killed, for example for lack of memory. Resume it to continue from its last checkpoint."
+    return f"`raylm train` has ended with exit code {exit_code}: {last_line(log)}"

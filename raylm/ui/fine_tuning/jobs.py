@@ -1,0 +1,226 @@
+"""Creates, reads, pauses, resumes and cancels jobs. All functions block, and keep no state of a job in memory."""
+
+import itertools
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.config.ui import UiConfig
+from raylm.errors import ClusterError, ConfigError, RunDirError
+from raylm.models.folder import derive_model_name
+from raylm.runs.control import STOP_FILE
+from raylm.runs.run_dir import MARKER, RunDir
+from raylm.ui.fine_tuning.job_folder import (
+    ACTIVE_STATES,
+    RECORD_FILE,
+    JobEvent,
+    JobFolder,
+    JobHistory,
+    JobRecord,
+    JobState,
+    list_job_folders,
+)
+from raylm.ui.fine_tuning.launch import find_ray_job_end, start_process, submit_ray_job
+from raylm.ui.fine_tuning.recipes import list_models
+from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.fine_tuning.settings import check_job
+from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id, lock_state
+from raylm.ui.fine_tuning.uploads import UploadStore
+from raylm.ui.folder import NotFoundError
+from raylm.utils.files import write_atomically
+from raylm.utils.locks import is_locked, lock_file
+
+_ID_PREFIX = "ftjob"
+_RESERVED_NAMES = ("export", "adapter", "best")
+"""Names that mean a part of a run or a sweep to other commands."""
+_EXIT_WAIT_S = 10
+"""Time for a runner to exit after its last event."""
+
+
+@dataclass(frozen=True, slots=True)
+class FineTuneJob:
+    """A job at the time when it was read. end: why its last attempt has ended; None while it is active."""
+
+    folder: JobFolder
+    record: JobRecord
+    history: JobHistory
+    end: JobEvent | None
+
+    @property
+    def state(self) -> JobState:
+        """The current state. A cancelled job may still be writing its last checkpoint."""
+        if self.history.find("cancelled"):
+            return "cancelled"
+        if self.end:
+            return self.end.phase
+        if self.history.find("stopping"):
+            return "stopping"
+        return "running" if self.history.find("running") else "queued"
+
+    @property
+    def error(self) -> str:
+        """The error that has ended the last attempt, or ""."""
+        return self.end.error if self.end else ""
+
+    @property
+    def run(self) -> RunDir:
+        """The run directory. It is empty until the training starts."""
+        return self.folder.locate_run(self.record)
+
+    def read_log_lines(self, count: int = 20) -> list[str]:
+        """Returns the last lines of the output of the last attempt."""
+        return self.folder.read_log_tail(self.history.attempt).splitlines()[-count:]
+
+
+def list_jobs(config: UiConfig) -> list[FineTuneJob]:
+    """Returns all jobs, newest first."""
+    jobs = [_read_job(config, folder) for folder in _list_folders(config)]
+    return sorted(jobs, key=lambda job: job.record.created_at, reverse=True)
+
+
+def find_job(config: UiConfig, job_id: str) -> FineTuneJob:
+    """Returns a job. Raises NotFoundError."""
+    if is_id(job_id, _ID_PREFIX):
+        folder = JobFolder(_locate_jobs(config) / job_id)
+        if (folder.path / RECORD_FILE).is_file() and has_no_link(folder.path, Path(config.folder)):
+            return _read_job(config, folder)
+    raise NotFoundError(job_id, "there is no such job.")
+
+
+def find_job_of_run(config: UiConfig, run_name: str) -> FineTuneJob | None:
+    """Returns the job that has this run directory, or None for a run that was started in another way."""
+    folders = (folder for folder in _list_folders(config) if folder.read_record().run_name == run_name)
+    return next((_read_job(config, folder) for folder in folders), None)
+
+
+def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
+    """Returns a run directory that does not exist. Its name is also that of the model, so no other job and no base
+    model has it."""
+    wanted = re.sub(r"[^A-Za-z0-9_-]+", "-", request.suffix or "").strip("-_")
+    wanted = wanted or re.sub(r"[^a-z0-9]+", "-", f"{derive_model_name(request.model)}-{request.objective}".lower())
+    taken = {folder.read_record().run_name for folder in _list_folders(config)}
+    taken |= {*_RESERVED_NAMES, *map(derive_model_name, list_models(config))}
+    names = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
+    paths = (Path(config.folder) / name for name in names if name not in taken)
+    return next(path for path in paths if not path.exists() and not path.is_symlink())
+
+
+def create_job(config: UiConfig, request: JobRequest) -> FineTuneJob:
+    """Checks a request and starts its job. Raises RaylmError before anything is written."""
+    checked = check_job(config, request)
+    with lock_state(Path(config.folder)):
+        for file_id in request.file_ids:
+            UploadStore(Path(config.folder)).find(file_id)  # it may have been deleted during the check
+        run_dir = choose_run_dir(config, request)
+        record = JobRecord(
+            id=create_id(_ID_PREFIX),
+            created_at=time.time(),
+            run_name=run_dir.name,
+            request=request,
+            rows_per_step=checked.rows_per_step,
+        )
+        folder = JobFolder(_locate_jobs(config) / record.id)
+        try:
+            run_dir.mkdir()
+            folder.path.mkdir(parents=True)
+            write_atomically(folder.yaml, checked.format_yaml(run_dir))
+            _start_attempt(config, folder, record)
+        except OSError as error:
+            raise RunDirError(config.folder, f"cannot be written: {error.strerror}.") from None
+    return _read_job(config, folder)
+
+
+def pause_job(config: UiConfig, job_id: str) -> FineTuneJob:
+    """Asks a job to stop after the current step, with a checkpoint. Raises ConfigError if it has finished."""
+    with lock_state(Path(config.folder)):
+        job = find_job(config, job_id)
+        _check_state(job, "paused", (*ACTIVE_STATES, "paused"))
+        if job.state in ("queued", "running"):
+            _request_stop(job, "stopping")
+    return find_job(config, job_id)
+
+
+def cancel_job(config: UiConfig, job_id: str) -> FineTuneJob:
+    """Stops a job like `pause_job`, but it cannot be resumed. Raises ConfigError if it has succeeded or failed."""
+    with lock_state(Path(config.folder)):
+        job = find_job(config, job_id)
+        _check_state(job, "cancelled", (*ACTIVE_STATES, "paused", "cancelled"))
+        if job.state != "cancelled":
+            _request_stop(job, "cancelled")
+    return find_job(config, job_id)
+
+
+def resume_job(config: UiConfig, job_id: str) -> FineTuneJob:
+    """Continues a paused or failed job from its last checkpoint. Raises ConfigError for other states."""
+    with lock_state(Path(config.folder)):
+        job = find_job(config, job_id)
+        _check_state(job, "resumed", ("paused", "failed"))
+        _start_attempt(config, job.folder, job.record)
+    return find_job(config, job_id)
+
+
+def delete_upload(config: UiConfig, file_id: str) -> None:
+    """Deletes an upload, but keeps its rows if a job has used them. Raises NotFoundError."""
+    store = UploadStore(Path(config.folder))
+    with lock_state(Path(config.folder)):
+        is_used = any(file_id in folder.read_record().request.file_ids for folder in _list_folders(config))
+        store.delete(store.find(file_id), keep_content=is_used)
+
+
+def _locate_jobs(config: UiConfig) -> Path:
+    return Path(config.folder) / STATE_FOLDER / "jobs"
+
+
+def _list_folders(config: UiConfig) -> list[JobFolder]:
+    return [job for job in list_job_folders(_locate_jobs(config)) if has_no_link(job.path, Path(config.folder))]
+
+
+def _read_job(config: UiConfig, folder: JobFolder) -> FineTuneJob:
+    record = folder.read_record()
+    history = folder.read_history()
+    if history.end or is_locked(folder.lock):
+        return FineTuneJob(folder, record, history, history.end)
+    ray_message: str | None = ""
+    if config.cluster_address and history.attempt_events[0].is_ray_job:
+        ray_message = None  # without an answer, a job must not become resumable
+        with suppress(ClusterError):
+            ray_message = find_ray_job_end(folder, history.attempt)
+    if ray_message is None:
+        return FineTuneJob(folder, record, history, None)
+    if folder.read_history() != history:  # the runner has ended normally after the first read
+        return _read_job(config, folder)
+    state, error = folder.find_outcome(exit_code=None)
+    if error and ray_message:
+        error = f"{error} Ray reports: {ray_message}"
+    log = folder.locate_log(history.attempt)
+    last_sign_of_life = max(history.events[-1].time, log.stat().st_mtime if log.exists() else 0)
+    return FineTuneJob(folder, record, history, JobEvent(phase=state, time=last_sign_of_life, error=error))
+
+
+def _check_state(job: FineTuneJob, action: str, allowed: tuple[str, ...]) -> None:
+    if job.state not in allowed:
+        remedy = "Wait until it has written its checkpoint." if job.state == "stopping" else ""
+        raise ConfigError(job.record.id, f"cannot be {action}, because its state is {job.state}.", remedy)
+
+
+def _request_stop(job: FineTuneJob, phase: JobState) -> None:
+    job.folder.append(phase)
+    if job.state == "running" and (job.run.path / MARKER).is_file():  # the training may have outlived its runner
+        (job.run.path / STOP_FILE).touch()
+
+
+def _start_attempt(config: UiConfig, folder: JobFolder, record: JobRecord) -> None:
+    """Queues an attempt and starts its runner. If the runner does not start, the job has failed."""
+    with lock_file(folder.lock, wait_s=_EXIT_WAIT_S) as lock:
+        folder.append("queued", is_ray_job=config.cluster_address is not None)
+        write_atomically(folder.path / RECORD_FILE, record.model_dump_json(indent=1))  # a new job becomes visible
+        attempt = folder.read_history().attempt
+        try:
+            if config.cluster_address:
+                submit_ray_job(folder, attempt)
+            else:
+                start_process(folder, attempt, lock)
+        except (ClusterError, OSError) as error:
+            folder.append("failed", error=f"The job could not be started. {error}")

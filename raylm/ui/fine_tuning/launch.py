@@ -1,0 +1,98 @@
+"""Starts the runner of a job (runner.py): as a Ray job on a cluster, and otherwise as a detached process."""
+
+import os
+import shlex
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from typing import IO, TypeVar
+
+from raylm.errors import ClusterError, first_line
+from raylm.ui.fine_tuning.job_folder import JobFolder
+from raylm.utils.cluster import HEAD
+from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
+
+T = TypeVar("T")
+
+_TOKEN_VARIABLE = "RAYLM_UI_TOKEN"
+_STOP_WAIT_S = 600
+"""Time for a step and a checkpoint after `ray job stop`."""
+_TIMEOUT_S = 120
+
+
+def build_child_environment() -> dict[str, str]:
+    """Returns the environment of this process without the token of the server."""
+    return {name: value for name, value in os.environ.items() if name != _TOKEN_VARIABLE}
+
+
+def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
+    """Starts a process that outlives the server. lock: the locked file of the job, which the process inherits, so that
+    it is never free in between. Raises OSError."""
+    with job.locate_log(attempt).open("ab") as log:
+        process = subprocess.Popen(
+            [*_build_command(job, attempt), f"--lock={lock.fileno()}"],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd=job.path,
+            env=build_child_environment(),
+            pass_fds=[lock.fileno()],
+            start_new_session=True,
+        )
+    threading.Thread(target=process.wait, name="raylm-job", daemon=True).start()  # else it would become a zombie
+
+
+def submit_ray_job(job: JobFolder, attempt: int) -> None:
+    """Submits a job to the cluster that this process is connected to. Raises ClusterError."""
+    _call_on_head(_submit, _name_ray_job(job, attempt), shlex.join(_build_command(job, attempt)))
+
+
+def find_ray_job_end(job: JobFolder, attempt: int) -> str | None:
+    """Returns None while a Ray job is pending or running, and then Ray's message. Raises ClusterError."""
+    return _call_on_head(_find_end, _name_ray_job(job, attempt))
+
+
+def _build_command(job: JobFolder, attempt: int) -> list[str]:
+    return [sys.executable, "-m", "raylm.ui.fine_tuning.runner", str(job.path), str(attempt)]
+
+
+def _name_ray_job(job: JobFolder, attempt: int) -> str:
+    return f"{job.path.name}-{attempt}"
+
+
+def _call_on_head(function: Callable[..., T], *arguments: str) -> T:
+    """Calls a function in a task on the head node. By default, Ray's job server accepts no requests of other nodes.
+    The task also has the cluster's token."""
+    import ray
+
+    if not ray.is_initialized():  # Ray would start a cluster
+        raise ClusterError("Ray cluster", "this process is not connected to it.")
+    task = ray.remote(num_cpus=0, resources={HEAD: 0.001}, max_retries=0)(function)
+    try:
+        result: T = ray.get(task.remote(*arguments), timeout=_TIMEOUT_S)
+    except ray.exceptions.RayError as error:
+        problem = f"its job server does not respond: {first_line(getattr(error, 'cause', error))}"
+        raise ClusterError("Ray cluster", problem, "Ray jobs need a head node with the dashboard.") from None
+    return result
+
+
+def _submit(name: str, entrypoint: str) -> None:
+    import ray
+    from ray.job_submission import JobSubmissionClient
+
+    # The nodes may have the token too. A runtime environment cannot remove a variable, so it becomes empty.
+    variables = {STOP_WAIT_VARIABLE: str(_STOP_WAIT_S), _TOKEN_VARIABLE: ""}
+    client = JobSubmissionClient(ray.get_runtime_context().gcs_address)
+    client.submit_job(entrypoint=entrypoint, submission_id=name, runtime_env={"env_vars": variables})
+
+
+def _find_end(name: str) -> str | None:
+    import ray
+    from ray.job_submission import JobSubmissionClient
+
+    jobs = JobSubmissionClient(ray.get_runtime_context().gcs_address).list_jobs()
+    job = next((job for job in jobs if job.submission_id == name), None)
+    if job is None:
+        return "The cluster does not know this job. It may have been restarted."
+    return str(job.message or job.status) if job.status.is_terminal() else None

@@ -1,0 +1,54 @@
+"""The recipes and the models that a job can use.
+
+The files in examples/recipes are not installed, so this module repeats their settings. A test compares them.
+"""
+
+from typing import Literal
+
+from pydantic import JsonValue
+
+from raylm.config.ui import UiConfig
+
+RecipeName = Literal["lora", "qlora", "lisa", "full"]
+"""A value of `training.method`."""
+RECIPES: dict[RecipeName, str] = {
+    "lora": "LoRA: small adapters",
+    "qlora": "QLoRA: adapters, 4-bit model",
+    "lisa": "LISA: a few layers at a time",
+    "full": "Full: all weights",
+}
+"""Recipe -> its label on the page."""
+MODEL_RECIPES: dict[str, RecipeName] = {
+    "Qwen/Qwen3.5-4B": "lora",
+    "google/gemma-4-E4B-it": "lora",
+    "meta-llama/Llama-3.1-8B-Instruct": "lora",
+    "openai/gpt-oss-20b": "qlora",
+    "Qwen/Qwen3-30B-A3B": "qlora",
+    "Qwen/Qwen3.5-27B": "qlora",
+}
+"""Model of examples/recipes -> the recipe with which it fits on one GPU."""
+SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MAX_SEQ_LEN = 2048
+GLOBAL_BATCH_SIZE = 8
+"""Packed sequences per step, if the dataset is large enough."""
+
+
+def list_models(config: UiConfig) -> tuple[str, ...]:
+    """Returns the models that may be trained."""
+    return config.models or (SMALL_MODEL, *MODEL_RECIPES)
+
+
+def get_default_recipe(model: str) -> RecipeName:
+    """Returns the recipe of a job that names none."""
+    return MODEL_RECIPES.get(model, "lora")
+
+
+def build_recipe_settings(model: str, recipe: RecipeName | None) -> dict[str, JsonValue]:
+    """Returns the settings of a recipe for a model, by dotted key."""
+    settings: dict[str, JsonValue] = {
+        "training.method": recipe or get_default_recipe(model),
+        "schedule.warmup_ratio": 0.05,
+    }
+    if model in MODEL_RECIPES:
+        settings |= {"training.gradient_checkpointing": True, "cluster.use_gpu": True}
+    return settings

@@ -1,0 +1,140 @@
+"""The request that creates a job: OpenAI's fields, and a closed set of raylm's own.
+
+No field is a setting of `raylm train`. settings.py decides which settings follow from them, so a request cannot name
+code, paths or environment variables.
+"""
+
+from typing import Annotated, Literal, Self, TypeVar
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
+
+from raylm.ui.fine_tuning.recipes import RecipeName
+
+T = TypeVar("T")
+
+ColumnKey = Literal[
+    "prompt",
+    "response",
+    "system",
+    "messages",
+    "chosen",
+    "rejected",
+    "text",
+    "instruction",
+    "input",
+    "output",
+    "history",
+    "completion",
+    "tools",
+    "images",
+]
+"""Keys of `columns`, with the most common ones first."""
+_OrAuto = Annotated[T | None, BeforeValidator(lambda value: None if value == "auto" else value)]
+"""A value, or None for `auto`."""
+_Count = Annotated[int, Field(ge=1, le=1024)]
+_Factor = Annotated[float, Field(gt=0, le=1000)]
+_Text = Annotated[str, Field(max_length=512)]
+
+
+class _ClosedModel(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+
+class SupervisedOptions(_ClosedModel):
+    """OpenAI's hyperparameters."""
+
+    n_epochs: _OrAuto[_Count] = None
+    batch_size: _OrAuto[_Count] = None
+    """Rows per step."""
+    learning_rate_multiplier: _OrAuto[_Factor] = None
+    """Factor of raylm's default learning rate for the recipe and the objective."""
+
+
+class DpoOptions(SupervisedOptions):
+    """OpenAI's hyperparameters of DPO."""
+
+    beta: _OrAuto[_Factor] = None
+
+
+class _SupervisedSection(_ClosedModel):
+    hyperparameters: SupervisedOptions | None = None
+
+
+class _DpoSection(_ClosedModel):
+    hyperparameters: DpoOptions | None = None
+
+
+class JobMethod(_ClosedModel):
+    """OpenAI's `method`, which is raylm's objective."""
+
+    type: Literal["supervised", "dpo"]
+    supervised: _SupervisedSection | None = None
+    dpo: _DpoSection | None = None
+
+    @model_validator(mode="after")
+    def check_section(self) -> Self:
+        other = "supervised" if self.type == "dpo" else "dpo"
+        if getattr(self, other):
+            raise ValueError(f"type={self.type} excludes {other}. Remove it")
+        return self
+
+    @property
+    def hyperparameters(self) -> SupervisedOptions | None:
+        """The hyperparameters of `type`, if they are set."""
+        section = self.dpo or self.supervised
+        return section.hyperparameters if section else None
+
+
+class JobRequest(_ClosedModel):
+    """Body of `POST /v1/fine_tuning/jobs`. The fields from `recipe` on are not OpenAI's."""
+
+    model: _Text
+    training_file: _Text
+    validation_file: _Text | None = None
+    method: JobMethod | None = None
+    hyperparameters: SupervisedOptions | None = None
+    suffix: Annotated[str, Field(max_length=64)] | None = None
+    seed: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+    metadata: Annotated[dict[Annotated[str, Field(max_length=64)], _Text], Field(max_length=16)] | None = None
+    integrations: list[object] | None = None
+
+    recipe: RecipeName | None = None
+    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1)]] = {}
+    system: Annotated[str, Field(max_length=100_000)] | None = None
+    eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
+    learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
+    max_seq_len: Annotated[int, Field(ge=8, le=2**20)] | None = None
+    max_steps: Annotated[int, Field(ge=1, le=100_000)] | None = None
+    num_workers: Annotated[int, Field(ge=1, le=64)] = 1
+
+    @field_validator("integrations")
+    @classmethod
+    def refuse_integrations(cls, integrations: list[object] | None) -> list[object] | None:
+        if integrations:
+            raise ValueError("raylm does not support integrations in requests. Remove them")
+        return integrations
+
+    @model_validator(mode="after")
+    def check_exclusions(self) -> Self:
+        if self.hyperparameters and self.method and self.method.hyperparameters:
+            raise ValueError("hyperparameters excludes the hyperparameters in method. Remove one of them")
+        if self.learning_rate and self.options.learning_rate_multiplier:
+            raise ValueError("learning_rate excludes learning_rate_multiplier. Remove one of them")
+        if self.eval_ratio and self.validation_file:
+            raise ValueError("eval_ratio excludes validation_file. Remove one of them")
+        return self
+
+    @property
+    def objective(self) -> Literal["sft", "dpo"]:
+        """Value of `objective.name`."""
+        return "dpo" if self.method and self.method.type == "dpo" else "sft"
+
+    @property
+    def options(self) -> SupervisedOptions:
+        """The hyperparameters in `method`, or those of the deprecated field."""
+        return (self.method.hyperparameters if self.method else None) or self.hyperparameters or SupervisedOptions()
+
+    @property
+    def file_ids(self) -> list[str]:
+        """Ids of the uploads that the job reads."""
+        return [self.training_file, self.validation_file] if self.validation_file else [self.training_file]

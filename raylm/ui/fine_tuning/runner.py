@@ -1,0 +1,84 @@
+"""The process of an attempt of a job: waits for its turn, runs `raylm train`, and records how it has ended.
+
+It is the entry point of a Ray job, or a detached process (launch.py). It reads requests to stop from the history of the
+job, so any server can stop it, from any node. It stops the training with SIGTERM, which writes a checkpoint.
+"""
+
+import argparse
+import math
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from raylm.ui.fine_tuning.job_folder import JobFolder, JobHistory
+from raylm.utils.locks import is_locked, lock_file
+
+_POLL_S = 0.5
+
+
+def main() -> None:
+    """Runs the attempt that the command line names."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("attempt", type=int)
+    parser.add_argument("--lock", type=int, help="descriptor of the locked file of the job; missing in a Ray job")
+    options = parser.parse_args()
+    job = JobFolder(options.folder)
+    if options.lock is not None:
+        _wait_for_turn(job)
+        _run_attempt(job, options.attempt, options.lock)
+        return
+    with lock_file(job.lock, wait_s=math.inf) as lock:
+        exit_code = _run_attempt(job, options.attempt, lock.fileno())
+    sys.exit(exit_code)  # for the status in Ray's dashboard
+
+
+def _wait_for_turn(job: JobFolder) -> None:
+    """Waits until the jobs that were queued earlier have ended, or until this one is asked to stop."""
+    queued_at = job.read_history().attempt_events[0].time
+
+    def is_ahead(other: JobFolder) -> bool:
+        history = other.read_history()
+        return history.attempt_events[0].time < queued_at and not history.end and is_locked(other.lock)
+
+    for other in job.list_others():
+        while is_ahead(other) and not _should_stop(job.read_history()):
+            time.sleep(_POLL_S)
+
+
+def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
+    """Returns the exit code of the training. lock: descriptor of the locked file of the job."""
+    history = job.read_history()
+    if history.attempt != attempt or history.end:  # a Ray job that has started after the server gave up on it
+        return 0
+    exit_code = 0 if _should_stop(history) else _train(job, attempt, lock)
+    state, error = job.find_outcome(exit_code)
+    job.append(state, error=error)
+    return exit_code
+
+
+def _train(job: JobFolder, attempt: int, lock: int) -> int:
+    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml)]
+    if attempt > 1:
+        command.append("training.resume=auto")
+    job.append("running")
+    with job.locate_log(attempt).open("ab") as log:
+        # The training inherits the lock, so the job still counts as running if only this process is killed.
+        process = subprocess.Popen(command, stdout=log, stderr=log, cwd=job.path, pass_fds=[lock])
+    signal.signal(signal.SIGTERM, lambda number, frame: process.terminate())
+    while process.poll() is None:
+        if _should_stop(job.read_history()):
+            process.terminate()
+            break
+        time.sleep(_POLL_S)
+    return process.wait()
+
+
+def _should_stop(history: JobHistory) -> bool:
+    return history.find("stopping", "cancelled") is not None
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,31 @@
+"""The hidden folder with uploads and jobs: its paths, its ids and its lock."""
+
+import math
+import re
+import secrets
+from pathlib import Path
+from typing import IO
+
+from raylm.utils.locks import lock_file
+
+STATE_FOLDER = ".raylm-ui"
+
+
+def create_id(prefix: str) -> str:
+    """Returns a new id, such as `file-0123456789abcdef`."""
+    return f"{prefix}-{secrets.token_hex(8)}"
+
+
+def is_id(text: str, prefix: str) -> bool:
+    """Returns whether a text has the form of `create_id`. Only such a text may become a part of a path."""
+    return re.fullmatch(rf"{prefix}-[0-9a-f]{{16}}", text) is not None
+
+
+def has_no_link(path: Path, folder: Path) -> bool:
+    """Returns whether a path below the folder of the runs contains no link, which could lead out of the folder."""
+    return path.resolve() == folder.resolve() / path.relative_to(folder)
+
+
+def lock_state(folder: Path) -> IO[str]:
+    """Waits until no other thread or server changes the jobs of a folder. Closing the result releases the lock."""
+    return lock_file(folder / STATE_FOLDER / "lock", wait_s=math.inf)

@@ -1,0 +1,76 @@
+"""The view `new`, and the parts that new_run.js loads into it. None of them writes to the folder of the runs."""
+
+import asyncio
+from pathlib import Path
+from typing import Annotated, get_args
+
+from fastapi import APIRouter, Query, Request
+from fastapi.concurrency import run_in_threadpool
+from fastapi.responses import HTMLResponse
+
+from raylm.config.ui import UiConfig
+from raylm.pages.render import render
+from raylm.ui.fine_tuning.jobs import choose_run_dir
+from raylm.ui.fine_tuning.recipes import RECIPES, get_default_recipe, list_models
+from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
+from raylm.ui.fine_tuning.settings import check_job
+from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
+from raylm.ui.new_run.first_rows import read_upload_start
+from raylm.ui.new_run.plan import compute_plan
+from raylm.utils.formatting import format_gib
+
+_MAX_PREVIEW_TOKENS = 4096
+_Gib = Annotated[float | None, Query(ge=1, le=4096)]
+
+
+def create_router(config: UiConfig) -> APIRouter:
+    """Returns the routes below `/views/new`."""
+    router = APIRouter(prefix="/views/new", include_in_schema=False, default_response_class=HTMLResponse)
+    store = UploadStore(Path(config.folder))
+    planning = asyncio.Lock()  # plans that run together would measure a slower device
+
+    @router.get("")
+    def show_form() -> str:
+        return render(
+            "ui/new_run/form.html.jinja",
+            config=config,
+            uploads=store.read_all(),
+            suffixes=SUFFIXES,
+            models={model: get_default_recipe(model) for model in list_models(config)},
+            recipes=RECIPES,
+        )
+
+    @router.get("/rows")
+    def show_first_rows(file: str) -> str:
+        start = read_upload_start(store.locate(store.find(file)))
+        return render("ui/new_run/rows.html.jinja", start=start, keys=get_args(ColumnKey))
+
+    @router.post("/preview")
+    def show_preview(request: JobRequest) -> str:
+        from raylm.data.preview import join_spans
+
+        checked = check_job(config, request)
+        rows = []
+        for row in checked.rows.preview:
+            tokens = row.tokens[:_MAX_PREVIEW_TOKENS]
+            spans = join_spans([text for _, text, _ in tokens], [is_trained for _, _, is_trained in tokens])
+            rows.append((row.where.rpartition(": ")[2], row, spans))
+        run_dir = choose_run_dir(config, request)
+        yaml = checked.format_yaml(run_dir)
+        return render("ui/new_run/preview.html.jinja", checked=checked, rows=rows, yaml=yaml, name=run_dir.name)
+
+    @router.post("/plan")
+    async def show_plan(request: JobRequest, connection: Request, gpu_memory_gib: _Gib = None) -> str:
+        async with planning:
+            if await connection.is_disconnected():  # the form has changed again
+                return ""
+            return await run_in_threadpool(_render_plan, config, request, gpu_memory_gib)
+
+    return router
+
+
+def _render_plan(config: UiConfig, request: JobRequest, gpu_memory_gib: float | None) -> str:
+    yaml = check_job(config, request).format_yaml(choose_run_dir(config, request))
+    plan = compute_plan(yaml, gpu_memory_gib)
+    is_other_machine = config.cluster_address is not None and not gpu_memory_gib
+    return render("ui/new_run/plan.html.jinja", plan=plan, is_other_machine=is_other_machine, gib=format_gib)

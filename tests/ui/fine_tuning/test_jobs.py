@@ -1,0 +1,131 @@
+"""The life of a job, with real processes."""
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import openai
+import psutil
+import pytest
+
+import raylm
+from raylm.pages.render import _create_environment
+from raylm.runs.metrics import read_metrics
+from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
+from tests.ray_start import head_node
+from tests.ui.api import connect, make_chats, make_pairs, occupy_machine, open_api
+from tests.waiting import wait_until
+
+
+def find_processes(job_id: str) -> list[psutil.Process]:
+    """Returns the runner of a job, and its `raylm train`."""
+    processes = psutil.process_iter(["cmdline"])
+    return [process for process in processes if job_id in " ".join(process.info["cmdline"] or ())]
+
+
+@pytest.mark.integration
+def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAYLM_UI_TOKEN", "secret")
+    (tmp_path / "mine").mkdir()
+    with open_api(tmp_path, tiny_model_dir) as api, occupy_machine(api):
+        jobs = api.client.fine_tuning.jobs
+        file_id = api.upload(make_chats(100))
+        job = api.create(file_id, suffix="../mine", seed=7, metadata={"team": "a"})
+        assert (job.status, job.run, job.seed, job.fine_tuned_model) == ("queued", "mine-2", 7, None)
+        assert job.method.supervised.hyperparameters.to_dict() == {
+            "batch_size": 4,
+            "learning_rate_multiplier": 1,
+            "n_epochs": 3,
+        }
+        (runner,) = find_processes(job.id)
+        assert "RAYLM_UI_TOKEN" not in runner.environ()
+        assert os.getsid(runner.pid) == runner.pid
+        buttons = _create_environment().get_template("ui/fine_tuning/job.html.jinja").module.job_buttons
+        assert f'"v1/fine_tuning/jobs/{job.id}/pause"' in buttons(find_job_of_run(api.config, "mine-2"))
+
+        runner.kill()  # before the run directory has a file
+        assert "was killed" in api.wait_for(job.id, "failed").error.message
+        wait_until(lambda: not psutil.pid_exists(runner.pid), "the runner is no zombie")
+        with ThreadPoolExecutor() as pool:
+            responses = pool.map(api.http.post, [f"/v1/fine_tuning/jobs/{job.id}/resume"] * 2)
+        assert sorted(response.status_code for response in responses) == [200, 400]
+        assert len(find_processes(job.id)) == 1
+
+        other = api.create(api.upload(make_pairs(4)), suffix="mine", method={"type": "dpo"})
+        assert (other.run, other.method.dpo.hyperparameters.beta) == ("mine-3", 0.1)
+        assert [listed.run for listed in jobs.list(limit=1)] == ["mine-3", "mine-2", "earlier"]
+        assert [listed.id for listed in jobs.list(metadata={"team": "a"})] == [job.id]
+
+        jobs.pause(job.id)
+        assert api.wait_for(job.id, "paused").finished_at is None
+        assert jobs.cancel(job.id).status == "cancelled"
+        with pytest.raises(openai.BadRequestError, match="cannot be resumed, because its state is cancelled"):
+            jobs.resume(job.id)
+        messages = [event.message for event in jobs.list_events(job.id, limit=2)]
+        assert messages == [f"Job {state}." for state in ("cancelled", "paused", "stopping", "queued", "queued")]
+
+
+@pytest.mark.slow
+def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
+    tmp_path: Path, tiny_model_dir: Path
+) -> None:
+    with open_api(tmp_path, tiny_model_dir) as api:
+        file_id = api.upload(make_chats(40))
+        job = api.create(file_id, suffix="mine", max_steps=400, validation_file=api.upload(make_chats(2)))
+        dpo = api.create(api.upload(make_pairs(8)), method={"type": "dpo"}, max_steps=3)
+        wait_until(lambda: len(read_metrics(tmp_path / "mine")) > 3 or find_job(api.config, job.id).end, "a step")
+        assert find_job(api.config, dpo.id).state == "queued"
+        api.client.fine_tuning.jobs.pause(job.id)
+        api.wait_for(job.id, "paused")
+        api.client.files.delete(file_id)
+
+        api = connect(api.config)
+        jobs = api.client.fine_tuning.jobs
+        (checkpoint, *_) = jobs.checkpoints.list(job.id)
+        assert 0 < checkpoint.step_number < 400
+        assert checkpoint.metrics.train_loss
+        assert jobs.resume(job.id).status == "queued"
+        assert api.wait_for(dpo.id, "succeeded").fine_tuned_model == dpo.run
+        api.wait_for(job.id, "running")
+        wait_until(lambda: len(find_processes(job.id)) >= 2, "the training has started")
+        next(process for process in find_processes(job.id) if "train" in process.info["cmdline"]).kill()
+        assert "was killed" in api.wait_for(job.id, "failed").error.message
+
+        jobs.resume(job.id)
+        job = api.wait_for(job.id, "succeeded")
+        assert job.fine_tuned_model == "mine"
+        assert job.finished_at
+        assert job.trained_tokens > 400
+        assert (tmp_path / "mine/adapter/adapter_config.json").is_file()
+        events = [event.data for event in jobs.list_events(job.id, limit=100) if event.type == "metrics"]
+        assert [data["step"] for data in events if "train_loss" in data] == list(range(400, 0, -1))
+        assert "What follows" in raylm.explain(tmp_path / "mine", step=1)[0].text
+
+
+@pytest.mark.slow
+def test_a_ray_job(tmp_path: Path, tiny_model_dir: Path) -> None:
+    with head_node(num_cpus=3) as head:  # a process reads the token of a cluster only once
+        program = "import sys; from tests.ui.fine_tuning.test_jobs import run_on_cluster; run_on_cluster(*sys.argv[1:])"
+        command = [sys.executable, "-c", program, head.address, str(tmp_path), str(tiny_model_dir)]
+        subprocess.run(command, env=head.environment, cwd=Path(__file__).parents[3], check=True)
+
+
+def run_on_cluster(address: str, folder: str, model: str) -> None:
+    with raylm.connect(address), open_api(Path(folder), Path(model), cluster_address=address) as api:
+        from ray.job_submission import JobSubmissionClient
+
+        jobs = api.client.fine_tuning.jobs
+        job = api.create(api.upload(make_chats(8)), max_steps=3)
+        assert job.status in ("queued", "running"), job
+        cluster = JobSubmissionClient(address)
+        variables = cluster.get_job_info(f"{job.id}-1").runtime_env["env_vars"]
+        assert variables == {"RAY_JOB_STOP_WAIT_TIME_S": "600", "RAYLM_UI_TOKEN": ""}
+        api.wait_for(job.id, "running")
+        wait_until(lambda: any("train" in process.info["cmdline"] for process in find_processes(job.id)), "it trains")
+        for process in find_processes(job.id):
+            process.kill()
+        assert "Ray reports: " in api.wait_for(job.id, "failed").error.message
+        jobs.resume(job.id)
+        assert api.wait_for(job.id, "succeeded").fine_tuned_model == job.run

@@ -1,0 +1,20 @@
+"""The recipes of `raylm ui` are those of examples/recipes."""
+
+from pathlib import Path
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.ui.fine_tuning.recipes import GLOBAL_BATCH_SIZE, MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings
+
+
+def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
+    examples = [
+        load_config(TrainConfig, path) for path in (Path(__file__).parents[3] / "examples/recipes").glob("*.yaml")
+    ]
+    assert {example.model.path for example in examples} == MODEL_RECIPES.keys()
+    for example in examples:
+        of_the_job = {"model.path": example.model.path, "data.train": example.data.train[0].path, "run": example.run}
+        sizes = {"data.max_seq_len": MAX_SEQ_LEN, "training.global_batch_size": GLOBAL_BATCH_SIZE}
+        settings = {**of_the_job, **sizes, "training.num_epochs": 1, **build_recipe_settings(example.model.path, None)}
+        config = load_config(TrainConfig, settings)
+        assert config.flatten_changed_settings() == example.flatten_changed_settings()

@@ -1,0 +1,122 @@
+"""From a request to settings, and requests and rows that must not start anything."""
+
+import base64
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+from PIL import Image
+
+from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.fine_tuning.settings import CheckedJob, check_job
+from tests.ui.api import Api, make_chats, make_pairs, open_api
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory: pytest.TempPathFactory, tiny_model_dir: Path, vision_model_dir: Path) -> Iterator[Api]:
+    with open_api(tmp_path_factory.mktemp("runs"), tiny_model_dir, vision_model_dir) as api:
+        yield api
+        assert [path.name for path in api.folder.iterdir()] == [".raylm-ui"]
+        assert not api.client.fine_tuning.jobs.list().data
+
+
+def check(api: Api, rows: list[Any], **fields: Any) -> CheckedJob:
+    request = JobRequest.model_validate({"model": api.config.models[0], "training_file": api.upload(rows), **fields})
+    return check_job(api.config, request)
+
+
+def refuse(api: Api, file_id: str, **fields: Any) -> str:
+    with pytest.raises((openai.BadRequestError, openai.NotFoundError)) as error:
+        api.create(file_id, **fields)
+    return str(error.value.body["message"])
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "fields", "expected"),
+    [
+        (100, {}, (False, 4, 3)),  # 75 steps. Packed with the defaults of `raylm train`, it would be one
+        (10, {}, (False, 1, 6)),
+        (600, {}, (True, 3, 3)),
+        (600, {"hyperparameters": {"batch_size": 16, "n_epochs": 2}}, (False, 16, 2)),
+        (10, {"max_steps": 500, "hyperparameters": {"n_epochs": "auto"}}, (False, 1, None)),
+    ],
+)
+def test_auto_gives_enough_steps(api: Api, num_rows: int, fields: dict[str, Any], expected: tuple[Any, ...]) -> None:
+    settings = check(api, make_chats(num_rows), **fields).settings
+    keys = ("data.packing", "training.global_batch_size", "training.num_epochs")
+    assert tuple(map(settings.get, keys)) == expected
+
+
+def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
+    method = {"type": "dpo", "dpo": {"hyperparameters": {"beta": 0.3, "learning_rate_multiplier": 3}}}
+    settings = check(api, make_pairs(4), method=method).settings
+    assert [settings[key] for key in ("objective.name", "objective.beta", "optimizer.learning_rate")] == [
+        "dpo",
+        0.3,
+        6e-5,
+    ]
+    first, second = (chat["messages"] for chat in make_chats(2))
+    (row,) = check(api, [{"messages": [first[0], {**first[1], "weight": 0}, *second]}]).rows.preview
+    trained = "".join(text for _, text, is_trained in row.tokens if is_trained)
+    assert "2" in trained
+    assert "1" not in trained
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"training": {"callbacks": ["x.py:X"]}}, "training: raylm does not support this field"),
+        ({"trust_remote_code": True}, "trust_remote_code: raylm does not support"),
+        ({"hyperparameters": {"callbacks": ["x.py:X"]}}, "hyperparameters.callbacks: raylm does not support"),
+        ({"columns": {"template": "x.yaml"}}, "columns.template"),
+        ({"recipe": "../x.yaml"}, "recipe: Input should be"),
+        ({"model": "attacker/model"}, "is not one of the models of this server"),
+        ({"model": "$HOME"}, "'$HOME' is not one of the models"),
+        ({"training_file": "/etc/passwd"}, "there is no such file"),
+        ({"validation_file": "https://example.com/a.jsonl"}, "there is no such file"),
+        ({"integrations": [{"type": "wandb", "wandb": {"project": "a"}}]}, "does not support integrations"),
+        ({"method": {"type": "reinforcement"}}, "method.type: Input should be 'supervised' or 'dpo'"),
+        ({"method": {"type": "supervised", "dpo": {}}}, "type=supervised excludes dpo"),
+        ({"method": {"type": "dpo"}}, "rows.jsonl: line 1: "),
+        ({"learning_rate": 0.1, "hyperparameters": {"learning_rate_multiplier": 2}}, "learning_rate excludes"),
+        ({"num_workers": 1000}, "num_workers: Input should be less than"),
+    ],
+)
+def test_refused_requests(api: Api, fields: dict[str, Any], message: str) -> None:
+    assert message in refuse(api, api.upload(make_chats(2)), **fields)
+
+
+def test_a_bad_row_at_any_line_has_the_message_of_the_command_line(api: Api) -> None:
+    bad_file = api.upload([*make_chats(1100), {"messages": [{"role": "bot2", "content": "a"}]}], "my chats.jsonl")
+    assert refuse(api, bad_file).startswith("my chats.jsonl: line 1101: ")
+    bad_file = api.upload('{"text": "a"}\n{"text\n', "valid.jsonl")
+    assert refuse(api, api.upload(make_chats(2)), validation_file=bad_file).startswith("valid.jsonl: line 2: ")
+    advice = refuse(api, api.upload("customer_message,agent_reply\nWhere is it?,It is on its way.\n", "tickets.csv"))
+    assert advice.startswith("tickets.csv: line 2: ")
+    assert "{path: tickets.csv, columns: {" in advice
+
+
+def test_rows_cannot_name_images_in_any_format(api: Api, tmp_path: Path) -> None:
+    path = tmp_path / "secret.png"
+    Image.new("RGB", (8, 8)).save(path)
+    answer = {"role": "assistant", "content": "Black."}
+
+    def spell(image: str) -> list[tuple[dict[str, Any], dict[str, str]]]:
+        parts = [{"type": "image_url", "image_url": {"url": image}}, {"type": "image", "image": image}]
+        turn = {"prompt": "<image> Color?", "response": "Black."}
+        return [
+            *(({"messages": [{"role": "user", "content": [part]}, answer]}, {}) for part in parts),
+            ({**turn, "images": [{"path": image}]}, {}),
+            ({**turn, "photo": image}, {"images": "photo"}),
+        ]
+
+    model = api.config.models[1]
+    others = [spell(image)[0] for image in (f"file://{path}", "http://127.0.0.1:1/a.png", "~/a.png", "../a.png")]
+    for row, columns in [*spell(str(path)), *others]:
+        assert "line 1: names an image by a path or URL" in refuse(api, api.upload([row]), model=model, columns=columns)
+    inline = f"data:image/png;base64,{base64.b64encode(path.read_bytes()).decode()}"
+    checked = check(api, [spell(inline)[0][0]], model=model)
+    assert checked.rows.report.used == 1
+    assert checked.settings["data.allow_image_paths"] is False  # so the run enforces the rule too

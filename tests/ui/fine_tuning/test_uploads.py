@@ -1,0 +1,68 @@
+"""`/v1/files`, and attempts to leave the folder with names and ids of files."""
+
+import io
+from pathlib import Path
+
+import openai
+import pytest
+
+from tests.ui.api import open_api
+
+
+def test_the_openai_client_uploads_lists_reads_and_deletes(tmp_path: Path) -> None:
+    with open_api(tmp_path) as api:
+        files = api.client.files
+        ids = [api.upload("a,b\n1,2\n", "Tickets 2026.csv"), api.upload("{}\n")]
+        ids.append(files.create(file=io.BytesIO(b"{}"), purpose="fine-tune").id)  # a stream has no file type
+        first = files.wait_for_processing(ids[0])
+        assert (first.filename, first.bytes, first.status) == ("Tickets 2026.csv", 8, "processed")
+        assert files.content(ids[0]).text == "a,b\n1,2\n"
+        assert [file.id for file in files.list(limit=2)] == ids[::-1]
+        assert [file.id for file in files.list(limit=1, order="asc")] == ids
+        assert not files.list(purpose="batch").data
+        assert files.delete(ids[0]).deleted
+        with pytest.raises(openai.NotFoundError):
+            files.retrieve(ids[0])
+        assert not list(tmp_path.rglob("*.csv"))
+
+
+def test_the_name_of_a_file_is_never_a_path_a_pattern_or_a_variable(tmp_path: Path) -> None:
+    with open_api(tmp_path / "runs") as api:
+        for name in ("../../../../x.csv", "/tmp/x.csv", "$HOME.csv", "~root.csv", "*[a].CSV", "a.gz.csv", "x" * 999):
+            assert api.client.files.retrieve(api.upload("a\n", name)).filename == name
+    stored = sorted(path.name for path in tmp_path.glob("runs/.raylm-ui/files/file-*/*"))
+    assert stored == ["HOME.csv", "a.csv", "a_gz.csv", "root.csv", "x.csv", "x.csv", "x" * 60 + ".jsonl"]
+
+
+def test_other_files_are_refused_and_not_stored(tmp_path: Path) -> None:
+    with open_api(tmp_path, max_upload_mib=1) as api:
+        for name in ("a.parquet", "a.jsonl.gz", "a.py", "a.yaml", "a.$HOME"):
+            with pytest.raises(openai.BadRequestError, match="file type that cannot be uploaded"):
+                api.upload("a\n", name)
+        with pytest.raises(openai.BadRequestError, match="is empty"):
+            api.upload("")
+        with pytest.raises(openai.BadRequestError, match="larger than max_upload_mib=1"):
+            api.upload("a" * (2**20 + 1))
+        with pytest.raises(openai.BadRequestError, match="purpose"):
+            api.client.files.create(file=b"{}", purpose="batch")
+        with pytest.raises(openai.BadRequestError, match=r"expires_after.* does not support"):
+            api.client.files.create(
+                file=b"{}", purpose="fine-tune", expires_after={"anchor": "created_at", "seconds": 9}
+            )
+        assert not list(tmp_path.iterdir())
+        api.upload("a" * 2**20)
+
+
+def test_ids_and_links_do_not_lead_out_of_the_folder(tmp_path: Path) -> None:
+    secret = tmp_path / "secret.jsonl"
+    secret.write_text("secret")
+    with open_api(tmp_path / "runs") as api:
+        file_id = api.upload("{}\n")
+        for name in (f"..%2Ffiles%2F{file_id}", "%2E%2E", "%00", "*", f"{file_id}%0A"):
+            for route in (f"files/{name}", f"files/{name}/content", f"fine_tuning/jobs/{name}/events"):
+                assert api.http.get(f"/v1/{route}").status_code == 404
+        (stored,) = api.folder.rglob("rows.jsonl")
+        stored.unlink()
+        stored.symlink_to(secret)
+        assert api.http.get(f"/v1/files/{file_id}/content").status_code == 404
+        assert api.http.get(f"/views/new/rows?file={file_id}").status_code == 404

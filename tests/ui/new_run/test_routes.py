@@ -1,0 +1,68 @@
+"""The parts of the page `#/new`."""
+
+import html
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.ui.fine_tuning.jobs import find_job
+from tests.ui.api import Api, make_chats, make_pairs, occupy_machine, open_api
+
+TICKETS = "ticket_id,customer_message,agent_reply\n" + "".join(
+    f"{number},Where is <b>order</b> {number}?,It has left our warehouse.\n" for number in range(10)
+)
+COLUMNS = {"prompt": "customer_message", "response": "agent_reply"}
+
+
+@pytest.fixture
+def api(tmp_path: Path, tiny_model_dir: Path) -> Iterator[Api]:
+    with open_api(tmp_path / "runs", tiny_model_dir) as api:
+        yield api
+
+
+def find_yaml(preview: str) -> str:
+    return html.unescape(re.findall(r'<pre class="yaml">(.*?)</pre>', preview, re.DOTALL)[0])
+
+
+def test_columns_and_objective_are_suggested(api: Api) -> None:
+    file_id = api.upload(TICKETS, "<i>tickets.csv")
+    form = api.http.get("/views/new").text
+    assert file_id in form
+    assert "<i>" not in form
+    rows = api.http.get(f"/views/new/rows?file={file_id}").text
+    assert re.findall(r"<option selected>(\w+)", rows) == ["prompt", "response"]
+    assert "&lt;b&gt;order" in rows
+    assert "<b>" not in rows
+    pairs = api.http.get(f"/views/new/rows?file={api.upload(make_pairs(2))}").text
+    assert 'data-objective="dpo"' in pairs
+    assert "selected" not in pairs
+
+
+def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api: Api, tmp_path: Path) -> None:
+    system = "$HOME ~ {{ 7 * 7 }}\ntraining: {callbacks: [x.py:X]}\n!!python/name:os.system"
+    request = {"model": api.config.models[0], "training_file": api.upload(TICKETS, "a.csv"), "columns": COLUMNS}
+    preview = api.http.post("/views/new/preview", json={**request, "system": system, "suffix": "$HOME"}).text
+    assert "<mark>It has left our warehouse." in preview
+    assert "<b>" not in preview
+    assert "raylm train HOME.yaml" in preview
+    (tmp_path / "HOME.yaml").write_text(find_yaml(preview))
+    config = load_config(TrainConfig, tmp_path / "HOME.yaml")
+    assert (config.data.system, config.training.callbacks) == (system, ())
+    assert (config.run.dir, config.data.train[0].columns) == (str(api.folder / "HOME"), COLUMNS)
+    assert not (api.folder / "HOME").exists()
+
+
+@pytest.mark.slow
+def test_the_plan_and_the_job_have_the_yaml_file_of_the_preview(api: Api) -> None:
+    request = {"model": api.config.models[0], "training_file": api.upload(make_chats(100))}
+    plan = api.http.post("/views/new/plan", json=request).text
+    assert "<dt>Steps</dt><dd>75</dd>" in plan
+    assert ">fits<" in plan
+    preview = api.http.post("/views/new/preview", json=request).text
+    with occupy_machine(api):
+        job = api.create(request["training_file"])
+        assert find_job(api.config, job.id).folder.yaml.read_text() == find_yaml(preview)
