@@ -7,14 +7,16 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.errors import ModelError, RunDirError
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import derive_model_name
-from raylm.runs.metrics import EVENTS_FILE, read_events, read_latest_metrics
-from raylm.runs.reports.run_report import LAST_PHASES
-from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.runs.metrics import EVENTS_FILE, read_events
+from raylm.runs.reports.curves import read_series
+from raylm.runs.reports.overview import find_last_step, find_state, select_latest
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.formatting import align_columns, format_value, join_names
-from raylm.utils.locks import is_locked
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +70,7 @@ def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
         is_unknown = value is None or value != value
         return is_unknown, 0 if is_unknown else value
 
-    return sorted((_summarize_run(run, folder) for run in runs), key=sort_key)
+    return sorted((summarize_run(run, folder) for run in runs), key=sort_key)
 
 
 def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
@@ -88,10 +90,26 @@ def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
 
 def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ: dotted key -> one value per run."""
-    trees = [flatten(_read_settings(run)) for run in runs]
+    trees = [flatten(_add_default_sections(_read_settings(run))) for run in runs]
     keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
     table = {key: [tree.get(key) for tree in trees] for key in keys}
     return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
+
+
+def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
+    """Adds the defaults of the sections that a run uses but has not set, because `lora: null` means rank 16 too."""
+    try:
+        config = load_config(TrainConfig, settings)
+    except ConfigError:  # it was edited, or has settings of a newer version of raylm
+        return settings
+    sections = {
+        "lora": (config.method.adapter, config.lora_or_default),
+        "lisa": (config.training.method == "lisa", config.lisa_or_default),
+        "fsdp": (config.strategy == "fsdp", config.fsdp_or_default),
+        "deepspeed": (config.strategy == "deepspeed", config.deepspeed_or_default),
+    }
+    used = {name: section.model_dump(mode="json") for name, (is_used, section) in sections.items() if is_used}
+    return settings | {name: defaults for name, defaults in used.items() if settings.get(name) is None}
 
 
 def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
@@ -135,11 +153,18 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
     return lines
 
 
-def _summarize_run(run: Path, folder: Path) -> RunSummary:
-    metrics = read_latest_metrics(run)
+def summarize_run(run: Path, folder: Path) -> RunSummary:
+    """Returns the line of a run in `folder`. Raises RunDirError."""
+    series = read_series(run)
+    metrics = select_latest(series)
     events = read_events(run)
     config = _read_settings(run)
-    names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+    try:
+        names = [PurePath(source["path"]).name for source in config["data"]["train"]]
+        objective = config["objective"]["name"]
+        model = config["model"]["path"]
+    except (KeyError, TypeError):
+        raise RunDirError(str(run), f"has a {CONFIG_FILE} that this version of raylm has not written.") from None
     result = ""
     for name in ("reward", "accuracy", "loss"):
         for prefix, key in (("eval ", f"eval/{name}"), ("", f"train/{name}")):
@@ -149,11 +174,11 @@ def _summarize_run(run: Path, folder: Path) -> RunSummary:
         run=str(run.relative_to(folder)) if run != folder else run.name,
         run_dir=str(run),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
-        state=_describe_state(run, events[-1]["phase"] if events else "starting"),
-        objective=config["objective"]["name"],
+        state=_describe_state(run, events),
+        objective=objective,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
-        model=config["model"]["path"],
-        step=int(metrics.get("step", 0)),
+        model=model,
+        step=find_last_step(series),
         train_loss=metrics.get("train/loss"),
         eval_loss=metrics.get("eval/loss"),
         accuracy=metrics.get("eval/accuracy", metrics.get("train/accuracy")),
@@ -174,11 +199,9 @@ def _find_export(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None
     return uri if "://" in uri else None
 
 
-def _describe_state(run: Path, phase: str) -> str:
-    if phase in LAST_PHASES or is_locked(run / MARKER):
-        return phase
-    state = "failed" if RunDir(run).failure.is_file() else "interrupted"
-    return f"{state} ({phase})"
+def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:
+    state = find_state(run, events)
+    return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted") else state.phase
 
 
 def _read_settings(run: Path) -> dict[str, Any]:
