@@ -53,9 +53,11 @@ def write_all_points(run: Path) -> Path:
     return run.parent / "all-points.html"
 
 
-def measure_opening_s(url: str) -> float:
+def measure_opening_s(url: str, token: str = "") -> float:
     """Returns the seconds from the request until all lines are painted."""
     with open_page() as page:
+        if token:  # as after an earlier visit
+            page.add_init_script(f"localStorage.setItem('raylm.token:/', '{token}')")
         started = time.perf_counter()
         page.goto(url, wait_until="commit")
         page.wait_for_function(f"() => document.querySelectorAll('.scatterlayer:has(path)').length >= {len(CHARTED)}")

@@ -5,7 +5,8 @@
 // A click on a point sends the event "pickstep" with its run and step.
 
 const NUM_COLORS = 10  // --color-N in style.css
-const MAX_MARKED_POINTS = 40
+const FEW_POINTS = 40  // up to this number, points are marked and not smoothed by default
+const DEFAULT_SMOOTHING = 0.6
 const PLOTLY_CONFIG = {displayModeBar: false, showTips: false, doubleClick: "autosize"}
 
 let plotlyLoaded
@@ -47,6 +48,7 @@ class Curves extends HTMLElement {
   #panels = []
   #sentJson = ""
   #range = null
+  #hasChosenSmoothing = false
   #charts = new Map()
   #request = null
   #connection = null
@@ -55,7 +57,10 @@ class Curves extends HTMLElement {
   connectedCallback() {
     this.#connection = new AbortController()
     const {signal} = this.#connection
-    this.addEventListener("input", () => this.#draw(), {signal})
+    this.addEventListener("input", ({target}) => {
+      this.#hasChosenSmoothing ||= target.name === "smoothing"
+      this.#draw()
+    }, {signal})
     this.querySelector("[name=reset]").addEventListener("click", () => this.#zoom(null), {signal})
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#draw(), {signal})
     document.addEventListener("refresh", () => this.#request || this.#load(), {signal})
@@ -100,12 +105,15 @@ class Curves extends HTMLElement {
   }
 
   async #draw() {
-    const weight = this.querySelector("[name=smoothing]").valueAsNumber
+    const lines = this.#panels.flatMap(panel => panel.curves.map(curve => curve.line))
+    const slider = this.querySelector("[name=smoothing]")
+    if (!this.#hasChosenSmoothing && lines.some(line => line.steps.length > FEW_POINTS)) slider.value = DEFAULT_SMOOTHING
+    const weight = slider.valueAsNumber
     const isLogarithmic = this.querySelector("[name=log]").checked
     this.querySelector("output").value = weight.toFixed(2)
     const titles = this.#panels.map(panel => panel.title)
     if (titles.join() !== [...this.#charts.keys()].join()) this.#createCharts(titles)
-    const lastStep = Math.max(1, ...this.#panels.flatMap(panel => panel.curves.map(curve => curve.line.steps.at(-1))))
+    const lastStep = Math.max(1, ...lines.map(line => line.steps.at(-1)))
     for (const panel of this.#panels) {
       const chart = this.#charts.get(panel.title)
       if (!chart?.isConnected) return
@@ -151,7 +159,7 @@ function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps
   const traces = [{
     ...shared,
     y: values,
-    mode: steps.length <= MAX_MARKED_POINTS ? "lines+markers" : "lines",
+    mode: steps.length <= FEW_POINTS ? "lines+markers" : "lines",
     line: {color, width: 1.5, dash: is_evaluation ? "dot" : "solid"},
     marker: {size: is_evaluation ? 7 : 4},
     opacity: isSmoothed ? 0.4 : 1,

@@ -41,6 +41,9 @@ def _respond_to_invalid_request(request: Request, error: RequestValidationError)
     # A location starts with the part of the request, such as `body` or `query`.
     fields = [".".join(map(str, fault["loc"][1:] or fault["loc"])) for fault in faults]
     problems = [fault["msg"].removeprefix("Value error, ").rstrip(".") for fault in faults]
+    for index, fault in enumerate(faults):
+        if fault["type"] == "extra_forbidden":
+            problems[index] = "raylm does not support this field. Remove it"
     message = " ".join(f"{field}: {problem}." for field, problem in zip(fields, problems, strict=True))
     return make_error_response(400, message, param=fields[0])
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
@@ -20,11 +20,12 @@ LAST_PHASES = ("done", "stopped")
 class RunState:
     """Whether a run is in progress, or how it has ended.
 
+    name: running, done, stopped, failed or interrupted. A job of `raylm ui` has further states.
     phase: the current phase, or that in which the process has ended.
     reason: why it has failed or stopped.
     """
 
-    name: Literal["running", "done", "stopped", "failed", "interrupted"]
+    name: str
     phase: str
     reason: str = ""
 

@@ -1,5 +1,6 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -17,9 +18,12 @@ from raylm.runs.reports.explain import explain_run
 from raylm.runs.reports.listing import compare_runs
 from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
-from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
+from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
+from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog
+from raylm.ui.views.job_states import combine_states, name_job_state
 from raylm.ui.views.sweeps import read_sweep
 
 MAX_COMPARED_RUNS = 10
@@ -51,10 +55,13 @@ def create_router(config: UiConfig) -> APIRouter:
             except (RaylmError, OSError) as error:
                 problems.append(str(error))
         runs.sort(key=lambda named: named[1].date, reverse=True)
+        jobs = {job.record.run_name: job for job in list_jobs(config) if job.run.path.is_dir()}
         return render(
             "ui/views/runs.html.jinja",
             config=config,
-            runs=runs,
+            runs=dict(runs),
+            jobs=jobs,
+            name_job_state=name_job_state,
             sweeps=sweeps,
             evaluations=evaluations,
             problems=problems,
@@ -63,14 +70,21 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.get("/run")
     def show_run(name: str) -> str:
-        path = catalog.locate("run", name)
+        job = find_job_of_run(config, name)
+        has_files = job is None or (job.run.path / MARKER).is_file()
+        path = catalog.locate("run", name) if has_files else locate(catalog.folder, name)
+        overview = read_overview(path, catalog.read_series(name) if has_files else {})
+        if job:
+            overview = replace(overview, state=combine_states(job, overview.state))
         return render(
             "ui/views/run.html.jinja",
             name=name,
             title=path.name if name == "." else name,
-            overview=read_overview(path, catalog.read_series(name)),
-            summary=catalog.summarize_run(name),
-            has_begun=(path / CONFIG_FILE).is_file(),
+            overview=overview,
+            job=job,
+            read_only=config.read_only,
+            has_files=has_files,
+            summary=catalog.summarize_run(name) if has_files else None,
         )
 
     @router.get("/details")

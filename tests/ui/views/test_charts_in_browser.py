@@ -31,7 +31,7 @@ def test_a_long_run_keeps_its_spike_and_shows_every_step_after_a_zoom(tmp_path: 
     losses[SPIKE - 1] = 7
     run = write_run(tmp_path / "long", losses.tolist(), last_phase="training")
     with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
-        page.goto(ui.address)
+        page.goto(ui.login_url)
         page.get_by_role("link", name="long").click()
         assert len(read_trace(page)) <= MAX_POINTS
         assert max(read_trace(page, 1).values()) < 2.1  # smoothed
@@ -59,7 +59,7 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
     write_run(tmp_path / "first", [3, 2, 1], {"optimizer.learning_rate": 1e-3})
     write_run(tmp_path / MARKUP, [9, 8, 7], {"optimizer.learning_rate": 1e-4})
     with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page(width=400) as page:
-        page.goto(ui.address)
+        page.goto(ui.login_url)
         page.get_by_label("Select first").check()
         write_run(tmp_path / "later", [1])
         page.get_by_label("Select later").wait_for()  # the table was replaced, and has kept the selection
