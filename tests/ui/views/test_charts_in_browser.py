@@ -66,8 +66,8 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
         page.get_by_label(f"Select {MARKUP}").check()
         page.get_by_role("button", name="Compare").click()
         expect(page.get_by_role("row", name="first")).to_contain_text("0.001")
-        assert read_trace(page, 2) == {1: 9, 2: 8, 3: 7}
-        page.mouse.move(*locate_point(page, 2, trace=2))
+        assert read_trace(page, 1) == {1: 9, 2: 8, 3: 7}
+        page.mouse.move(*locate_point(page, 2, trace=1))
         expect(page.locator(".hovertext")).to_contain_text(f"{MARKUP}: train/loss")
         assert page.locator("img, .chart a").count() == 0
         assert page.evaluate("document.documentElement.scrollWidth") == 400
