@@ -50,7 +50,7 @@ def test_there_are_commands_to_look_at() -> None:
 
 HUB_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODEL = "models/SmolLM2-135M-Instruct"
-WAITS = {"chat", "serve", "deploy"}
+WAITS = {"chat", "serve", "deploy", "ui"}
 """Commands that wait for a user, or need a cluster. tests/serving runs them."""
 
 
