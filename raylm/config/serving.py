@@ -124,11 +124,13 @@ class ModelArgs(ActorPlacementConfig):
     """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its URI (s3://, gs://, …).
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None
-    """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders. Each is served under its name."""
+    """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or a local folder of runs. Each is served
+    under its name."""
     max_loras: int = Field(default=8, ge=1)
     """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
-    """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64."""
+    """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64.
+    At least 64 for a folder of runs."""
     record: AbsoluteLocation | None = None
     """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
     keys, only those of keys with `record: true`. Default: nothing is recorded."""

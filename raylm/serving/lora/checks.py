@@ -24,7 +24,7 @@ from raylm.utils.filesystem import describe_io_error, format_path
 logger = logging.getLogger(__name__)
 
 DEFAULT_RANK = 64
-"""Rank that engines reserve memory for if no adapter exists at the start."""
+"""Rank that engines reserve memory for if no adapter exists at the start, and the minimum for a folder of runs."""
 CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _NUM_READER_THREADS = 16
 _CONFLICTING_ENGINE_KEYS = {
@@ -40,7 +40,7 @@ class ResolvedAdapters:
     """The result of checking the adapters of a model.
 
     settings: those of ModelArgs that depend on the adapters.
-    accepted: name -> `digest_probe` of each adapter that can be served.
+    accepted: name -> `digest_probe` of each adapter that can be served, except for runs.
     """
 
     settings: dict[str, int | None]
@@ -62,6 +62,9 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
     unless none has the shapes of the model. `max_lora_rank` is set to the rank that engines reserve memory for, so
     that all replicas use the same. Raises ConfigError, ModelError and ServingError.
+
+    Runs in `adapters` only raise that rank. A folder of runs usually has several base models, so a run is neither an
+    error nor a warning. It is checked when a request names it.
     """
     store = open_adapter_store(args)
     if store is None:
@@ -84,7 +87,10 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     where = f"adapters {format_path(str(args.adapter or args.adapters))}"
     try:
         with ThreadPoolExecutor(_NUM_READER_THREADS) as pool:
-            names = store.list_names()
+            all_names = store.list_names()
+            runs = set(filter(store.is_run, all_names))
+            names = [name for name in all_names if name not in runs]
+            run_results = list(pool.map(get_rank_or_error, runs))
             results = list(pool.map(get_rank_or_error, names))
             probes = list(pool.map(store.read_probe, names))
     except (OSError, DataError) as error:
@@ -102,13 +108,15 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             logger.warning("%s", warning)
     for outcome in errors:
         logger.warning("%s Other adapters are served.", outcome)
-    highest_rank = max((outcome for outcome in results if isinstance(outcome, int)), default=DEFAULT_RANK)
+    ranks = [outcome for outcome in (*results, *run_results) if isinstance(outcome, int)]
+    if runs or not ranks:  # later runs can have higher ranks
+        ranks.append(DEFAULT_RANK)
     accepted = {
         name: digest_probe(probe)
         for name, result, probe in zip(names, results, probes, strict=True)
         if isinstance(result, int)
     }
-    return ResolvedAdapters({"max_lora_rank": max_rank or round_up_lora_rank(highest_rank)}, accepted)
+    return ResolvedAdapters({"max_lora_rank": max_rank or round_up_lora_rank(max(ranks))}, accepted)
 
 
 def make_lora_options(args: ModelArgs, *, on_cpu: bool) -> dict[str, Any]:

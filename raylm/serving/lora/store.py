@@ -1,9 +1,12 @@
 """Reads adapters from a folder or bucket with one folder per adapter, or from a single adapter folder.
 
+In a local folder, a run directory that has exported an adapter also counts as an adapter folder.
+
 A name from a client is used in a path only if it is a single path component. Links are followed only in the folder.
 """
 
 import hashlib
+import os
 import re
 from contextlib import suppress
 from functools import cached_property
@@ -20,6 +23,7 @@ from raylm.models.lora.files import (
     read_adapter_config,
     read_shapes,
 )
+from raylm.runs.run_dir import RunDir
 from raylm.utils.filesystem import (
     ARROW_SCHEMES,
     as_os_error,
@@ -74,6 +78,13 @@ class AdapterStore:
             entries = filesystem.get_file_info(fs.FileSelector(folder))
         names = [entry.base_name for entry in entries if entry.type == fs.FileType.Directory]
         return sorted(name for name in names if _VALID_NAME.fullmatch(name) and self._has_adapter_config(name))
+
+    def is_run(self, name: str) -> bool:
+        """Returns whether the name is that of a run directory, whose adapter is in a subfolder."""
+        if not self._is_confined:
+            return False
+        run = RunDir(Path(self._location, name))
+        return not _is_adapter_folder(run.path) and _is_adapter_folder(run.adapter)
 
     def read_version(self, name: str) -> str | None:
         """Returns a digest that changes with the files of the adapter, or None if the adapter does not exist."""
@@ -152,7 +163,8 @@ class AdapterStore:
 
     def _get_path(self, name: str, file: str) -> str:
         folder = self._storage[1]
-        path = f"{folder}/{name}/{file}"
+        adapter = RunDir(Path(folder, name)).adapter if self.is_run(name) else f"{folder}/{name}"
+        path = f"{adapter}/{file}"
         if self._is_confined and not Path(path).resolve().is_relative_to(Path(folder).resolve()):
             raise ModelError(f"adapter {name}", f"{file} is a link that leads out of the root.", "Copy the file there.")
         return path
@@ -162,4 +174,8 @@ class AdapterStore:
 
         Always True in object storage, where it would take long to check each adapter.
         """
-        return not self._is_confined or Path(self._location, name, CONFIG_FILE).is_file()
+        return not self._is_confined or _is_adapter_folder(Path(self._location, name)) or self.is_run(name)
+
+
+def _is_adapter_folder(folder: Path) -> bool:
+    return os.path.isfile(folder / CONFIG_FILE)  # Path.is_file raises an error for the private run of another user

@@ -1,6 +1,7 @@
 """Which files the name of an adapter can refer to, in a folder and in a bucket."""
 
 import asyncio
+import logging
 import pickle
 import shutil
 from pathlib import Path
@@ -13,7 +14,7 @@ from raylm.errors import ModelError
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
-from tests.serving.lora.support import only_pickle, pool_of
+from tests.serving.lora.support import edit_config, only_pickle, pool_of
 
 HOSTILE = [
     "..",
@@ -83,6 +84,44 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
         asyncio.run(pool.get("two"))
     assert len(engine.loads) == 1
     assert not (tmp_path / "sprung").exists()
+
+
+def test_runs_are_adapters_as_soon_as_they_have_one(two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    for name in ("training/checkpoints", "full/export", "eval"):
+        (runs / name).mkdir(parents=True)
+    for name in ("sweep/trial-0/adapter", ".hidden/adapter", "training/.adapter.12/new"):
+        shutil.copytree(two_versions / "v1", runs / name)
+    pool, _ = pool_of(runs, tmp_path, served_model_dir)
+    assert asyncio.run(pool.list_names()) == []
+    (runs / "training/.adapter.12/new").rename(runs / "training/adapter")
+    assert asyncio.run(pool.list_names()) == ["training"]
+    assert asyncio.run(pool.get("training")).lora_name.startswith("training@")
+
+
+def test_no_link_leads_out_of_a_folder_of_runs(two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    shutil.copytree(two_versions / "v1", tmp_path / "secret" / "adapter")
+    (runs / "adapter-out").mkdir(parents=True)
+    (runs / "adapter-out" / "adapter").symlink_to(tmp_path / "secret" / "adapter")
+    (runs / "run-out").symlink_to(tmp_path / "secret")
+    pool, engine = pool_of(runs, tmp_path, served_model_dir)
+    for name in ("adapter-out", "run-out"):
+        with pytest.raises(ModelError, match="is a link that leads out of the root"):
+            asyncio.run(pool.get(name))
+    assert engine.loads == []
+
+
+def test_runs_do_not_prevent_the_start_or_lower_the_rank(
+    two_versions: Path, served_model_dir: Path, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shutil.copytree(two_versions / "v1", tmp_path / "plain" / "adapter")
+    edit_config(use_dora=True)(shutil.copytree(two_versions / "v1", tmp_path / "dora" / "adapter"))
+    for model in (served_model_dir, tiny_model_dir):  # the second one has other shapes
+        with caplog.at_level(logging.WARNING):
+            resolved = resolve_adapters(ServeArgs(model=str(model), adapters=str(tmp_path)))
+        # A replica would not start if an accepted adapter is of another model with the same shapes.
+        assert (resolved.settings, resolved.accepted, caplog.text) == ({"max_lora_rank": 64}, {}, "")
 
 
 def test_a_single_adapter_may_be_links(two_versions: Path, tmp_path: Path) -> None:
