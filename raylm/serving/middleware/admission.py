@@ -10,10 +10,11 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from pathlib import Path
+from functools import cache
 from typing import Any
 
 from raylm.config.serving import LimitsConfig, ServeArgs
+from raylm.pages.render import render, render_document
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (
@@ -39,7 +40,6 @@ BODY_IDLE_S = 30.0
 """Seconds that a client may pause while it sends the body of a request."""
 CLIENT_CLOSED_REQUEST = 499  # nginx's code, which Serve uses too; appears only in the log
 MAX_LOGGED_BODY_BYTES = 16 * 2**10
-_CHAT_PAGE = Path(__file__).with_name("chat.html").read_bytes()
 _UNLIMITED = RateLimiter(None, None, 0)
 
 
@@ -149,7 +149,7 @@ class AdmissionMiddleware:
             await self._app(scope, receive, send)
             return
         if context.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
-            await send_body(send, 200, b"text/html; charset=utf-8", _CHAT_PAGE)
+            await send_body(send, 200, b"text/html; charset=utf-8", _render_chat_page())
             return
         if context.log["path"] == "" and scope["method"] == "GET":  # the page's relative URLs need the final slash
             location = f"./{scope['path'].rpartition('/')[2]}/"
@@ -346,3 +346,10 @@ class RequestContext:
         elif dict(self._response_headers).get(b"content-type", b"").startswith(b"text/event-stream"):
             await self.send({"type": "http.response.body", "body": b"data: " + body + b"\n\ndata: [DONE]\n\n"})
         self.has_ended = True
+
+
+@cache
+def _render_chat_page() -> bytes:
+    """Returns the chat page. Everybody can open it, so it is the same for all servers and contains no data."""
+    body = f"<main>{render('pages/chat.html.jinja')}</main>"
+    return render_document("raylm", body, scripts=["pages/chat.js"], is_served=True).encode()

@@ -1,0 +1,337 @@
+// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses only OpenAI's API and `v1/feedback`.
+
+// One input for one or two conversations.
+class ChatPanel extends HTMLElement {
+  #conversations = []
+  #choices = {models: []}
+  #running = null
+
+  connectedCallback() {
+    this.#addListeners()
+    this.#addConversation()
+    if (this.dataset.choices) this.#setChoices(JSON.parse(this.dataset.choices))
+    else this.#listModels()
+  }
+
+  disconnectedCallback() {
+    this.#running?.abort()
+  }
+
+  #control(name) {
+    return this.querySelector(`[name=${name}]`)
+  }
+
+  #addListeners() {
+    const form = this.querySelector("form")
+    const sampling = this.querySelector(".chat-sampling")
+    const images = this.#control("images")
+    this.#control("key")?.addEventListener("change", event => {
+      credentials.token = event.target.value.trim()
+      this.#listModels()
+    })
+    this.#control("compare").onclick = () => this.#toggleComparison()
+    this.#control("clear").onclick = () => this.#clear()
+    this.#control("stop").onclick = () => this.#running?.abort()
+    this.#control("sampling").onclick = () => this.#showSampling(sampling.hidden)
+    sampling.addEventListener("invalid", () => this.#showSampling(true), {capture: true})
+    this.#control("attach").onclick = () => (images.files.length ? this.#removeImages() : images.click())
+    images.onchange = () => this.#labelImages()
+    this.#control("message").onkeydown = event => {
+      if (event.key !== "Enter" || event.shiftKey || event.isComposing) return
+      event.preventDefault()
+      form.requestSubmit()
+    }
+    form.onsubmit = event => {
+      event.preventDefault()
+      this.#send()
+    }
+  }
+
+  async #listModels() {
+    const problem = this.querySelector(".chat-problem")
+    try {
+      const {data} = await (await call("v1/models")).json()
+      this.#setChoices({models: data})
+      problem.replaceChildren()
+    } catch (error) {
+      showError(problem, error.status === 401 ? Error("Enter a valid API key of this server.") : error)
+    }
+  }
+
+  #setChoices(choices) {
+    this.#choices = choices
+    for (const conversation of this.#conversations) conversation.setModels(choices.models, choices.first)
+    this.#control("send").disabled = !choices.models.length
+    if (choices.is_comparing) this.#toggleComparison()
+  }
+
+  #addConversation() {
+    const element = this.querySelector("template").content.firstElementChild.cloneNode(true)
+    const conversation = new ChatConversation(element)
+    this.querySelector(".chat-sides").append(element)
+    this.#conversations.push(conversation)
+    return conversation
+  }
+
+  #toggleComparison() {
+    const [first, second] = this.#conversations
+    this.#control("compare").ariaPressed = String(!second)
+    if (second) return this.#conversations.pop().remove()
+    const {models, second: suggested} = this.#choices
+    const others = models.map(({id}) => id).filter(id => id !== first.model)
+    const added = this.#addConversation()
+    added.labelAsSecond()
+    added.setModels(models, suggested ?? others[0])
+  }
+
+  #clear() {
+    this.#running?.abort()
+    for (const conversation of this.#conversations) conversation.clear()
+    this.#control("message").focus()
+  }
+
+  #showSampling(isShown) {
+    this.querySelector(".chat-sampling").hidden = !isShown
+    this.#control("sampling").ariaExpanded = String(isShown)
+  }
+
+  // Returns the settings that the user has entered. The server has defaults for the others.
+  #readSampling() {
+    const inputs = [...this.querySelectorAll(".chat-sampling input")].filter(input => input.value)
+    return Object.fromEntries(inputs.map(input => [input.name, input.valueAsNumber]))
+  }
+
+  #removeImages() {
+    this.#control("images").value = ""
+    this.#labelImages()
+  }
+
+  #labelImages() {
+    const count = this.#control("images").files.length
+    this.#control("attach").textContent = count ? `Remove ${count} image${count > 1 ? "s" : ""}` : "Add images"
+  }
+
+  #setRunning(controller) {
+    this.#running = controller
+    this.#control("send").hidden = Boolean(controller)
+    this.#control("stop").hidden = !controller
+  }
+
+  async #send() {
+    const input = this.#control("message")
+    const text = input.value
+    if (this.#running || this.#control("send").disabled || !text.trim()) return
+    const files = [...this.#control("images").files]
+    this.#setRunning(new AbortController())
+    const {signal} = this.#running
+    input.value = ""
+    input.focus()
+    this.#removeImages()
+    this.querySelector(".chat-problem").replaceChildren()
+    let answered = []
+    try {
+      const prompt = {text, images: await Promise.all(files.map(readAsDataUrl))}
+      const sampling = this.#readSampling()
+      answered = await Promise.all(this.#conversations.map(each => each.send(prompt, sampling, signal)))
+    } catch (error) {
+      showError(this.querySelector(".chat-problem"), error)
+    }
+    if (!answered.includes(true) && !signal.aborted) input.value ||= text
+    this.#setRunning(null)
+  }
+}
+
+// One side of the chat: a model, a system prompt, and their messages.
+class ChatConversation {
+  #element
+  #select
+  #system
+  #log
+  #models = []
+  #messages = []
+  #filledSystem = ""
+  #removal = new AbortController()
+
+  constructor(element) {
+    this.#element = element
+    this.#select = element.querySelector("select")
+    this.#system = element.querySelector("textarea")
+    this.#log = element.querySelector(".chat-log")
+    this.#select.onchange = () => this.#fillSystem()
+  }
+
+  get model() {
+    return this.#select.value
+  }
+
+  // Keeps the current model if it is among the new ones.
+  setModels(models, preferred) {
+    const chosen = this.model || preferred
+    this.#models = models
+    this.#select.replaceChildren(...models.map(({id}) => new Option(id, id, false, id === chosen)))
+    this.#fillSystem()
+  }
+
+  labelAsSecond() {
+    this.#select.ariaLabel = "Second model"
+    this.#system.ariaLabel = "Second system prompt"
+  }
+
+  clear() {
+    this.#messages = []
+    this.#log.replaceChildren()
+  }
+
+  remove() {
+    this.#removal.abort()
+    this.#element.remove()
+  }
+
+  // Shows the prompt and streams the response. Returns whether there is a response; if not, the prompt is not sent again.
+  async send({text, images}, sampling, signal) {
+    const messages = this.#messages
+    const parts = images.map(url => ({type: "image_url", image_url: {url}}))
+    const message = {role: "user", content: parts.length ? [...parts, {type: "text", text}] : text}
+    const system = this.#system.value.trim() ? [{role: "system", content: this.#system.value}] : []
+    const request = {model: this.model, messages: [...system, ...messages, message], stream: true, ...sampling}
+    const pictures = images.map(src => create("img", {src, alt: "Attached image"}))
+    const prompt = create("article", {className: "chat-prompt"}, ...pictures, text)
+    const response = new ChatResponse(this.model, change => this.#keepAtEnd(change))
+    this.#log.append(prompt, response.element)
+    this.#log.scrollTop = this.#log.scrollHeight
+    const content = await response.receive(request, AbortSignal.any([signal, this.#removal.signal]))
+    if (content) messages.push(message, {role: "assistant", content})
+    else prompt.classList.add("unanswered")
+    return Boolean(content)
+  }
+
+  // Fills in the system prompt of the model's run, unless the user has changed the text.
+  #fillSystem() {
+    if (this.#system.value !== this.#filledSystem) return
+    this.#system.value = this.#models.find(({id}) => id === this.model)?.system ?? ""
+    this.#filledSystem = this.#system.value
+  }
+
+  // Applies a change, and follows it unless the user has scrolled up.
+  #keepAtEnd(change) {
+    const log = this.#log
+    const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40
+    change()
+    if (isAtEnd) log.scrollTop = log.scrollHeight
+  }
+}
+
+// One response, with its thinking and its rating. update: applies a function that changes the element.
+class ChatResponse {
+  #model
+  #update
+  #id
+  #content = new Text()
+  #thinking = new Text()
+  #details = create("details", {hidden: true}, create("summary", {}, "Thinking"), this.#thinking)
+
+  constructor(model, update) {
+    this.#model = model
+    this.#update = update
+    const content = create("div", {className: "chat-content"}, this.#content)
+    const properties = {className: "chat-response", ariaBusy: "true"}
+    this.element = create("article", properties, create("h4", {}, model), this.#details, content)
+  }
+
+  // Sends the request, and shows the response or the error. Returns the content that has arrived.
+  async receive(request, signal) {
+    try {
+      const finishReason = await this.#stream(request, signal)
+      if (finishReason === "length") this.#addNote("Cut off: the response has reached max tokens or the end of the context.")
+      else if (!this.#content.data) this.#addNote("The response is empty.")
+      this.#offerRating()
+    } catch (error) {
+      if (signal.aborted) this.#addNote("Stopped.")
+      else this.#add(create("p", {className: "error", role: "alert"}, error.message))
+    }
+    this.element.ariaBusy = "false"
+    return this.#content.data
+  }
+
+  // Returns the finish reason.
+  async #stream(request, signal) {
+    let finishReason
+    for await (const event of readServerEvents(await call("v1/chat/completions", {json: request, signal}))) {
+      if (event.error) throw Error(event.error.message)
+      const [choice] = event.choices
+      this.#id = event.id
+      finishReason ??= choice?.finish_reason
+      this.#update(() => {
+        this.#thinking.appendData(choice?.delta?.reasoning ?? "")
+        this.#content.appendData(choice?.delta?.content ?? "")
+        this.#details.hidden = !this.#thinking.data
+      })
+    }
+    if (!finishReason) throw Error("The connection was closed before the end of the response.")
+    return finishReason
+  }
+
+  #add(child) {
+    this.#update(() => this.element.append(child))
+  }
+
+  #addNote(text) {
+    this.#add(create("p", {className: "muted"}, text))
+  }
+
+  // Adds buttons that rate or correct the response, if the server records feedback.
+  async #offerRating() {
+    const isRecorded = await call(`v1/feedback?model=${encodeURIComponent(this.#model)}`).then(() => true, () => false)
+    if (!isRecorded) return
+    const bar = create("div", {className: "row"})
+    const refusal = create("div")
+    const createButton = (text, title, onclick) => create("button", {title, onclick}, text)
+    const rate = async feedback => {
+      try {
+        await call("v1/feedback", {json: {id: this.#id, model: this.#model, ...feedback}})
+        bar.replaceChildren(create("span", {className: "badge good"}, "Recorded, thank you."))
+        refusal.replaceChildren()
+      } catch (error) {
+        this.#update(() => showError(refusal, error))
+      }
+    }
+    const correct = () => {
+      const better = create("textarea", {ariaLabel: "Better response", value: this.#content.data})
+      const save = createButton("Save", "Record the better response", () => rate({rating: -1, better: better.value.trim()}))
+      const cancel = createButton("Cancel", "", () => bar.replaceChildren(...buttons))
+      this.#update(() => bar.replaceChildren(better, save, cancel))
+      better.focus()
+    }
+    const buttons = [
+      createButton("Good", "Rate as a good response", () => rate({rating: 1})),
+      createButton("Bad", "Rate as a bad response", () => rate({rating: -1})),
+      createButton("Edit", "Write a better response", correct),
+    ]
+    bar.append(...buttons)
+    this.#add(create("div", {}, bar, refusal))
+  }
+}
+
+// Yields the JSON objects of a stream of server-sent events.
+async function* readServerEvents(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
+  let incomplete = ""
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    const lines = (incomplete + part.value).split("\n")
+    incomplete = lines.pop()
+    for (const line of lines) {
+      if (line.startsWith("data: {")) yield JSON.parse(line.slice("data: ".length))
+    }
+  }
+}
+
+function readAsDataUrl(file) {
+  return new Promise((resolve, reject) => {
+    const reader = new FileReader()
+    reader.onload = () => resolve(reader.result)
+    reader.onerror = () => reject(Error(`${file.name} cannot be read.`))
+    reader.readAsDataURL(file)
+  })
+}
+
+customElements.define("chat-panel", ChatPanel)
