@@ -1,6 +1,6 @@
 """Configuration of `raylm ui`."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field
 
@@ -25,6 +25,9 @@ class UiConfig(BaseConfig):
     SmolLM2-135M-Instruct."""
     servers: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """URLs of the servers that the chat may use, such as http://127.0.0.1:8000."""
+    server_key_files: Annotated[tuple[Literal["none"] | AbsoluteLocation, ...], BeforeValidator(wrap_in_list)] = ()
+    """Files with the API keys of `servers`: one for all, or one for each, with `none` for a server without a key.
+    Default: the key in the environment variable VLLM_API_KEY, if set."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum size of an uploaded file in MiB."""
     cluster_address: str | None = None

@@ -9,7 +9,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qs
@@ -35,6 +35,7 @@ from raylm.serving.middleware.asgi import (
     get_route,
     is_preflight,
     make_error_body,
+    run_while_connected,
     send_json,
 )
 from raylm.serving.middleware.metrics import make_request_counter
@@ -50,7 +51,6 @@ logger = logging.getLogger(__name__)
 
 _POLL_S = 0.5
 _LIST_TIMEOUT_S = 10.0
-_DISCONNECT_GRACE_S = 0.25
 _HEALTH_TTL_S = 1.0
 _FORM_MODEL = re.compile(rb'name="model"\r\n\r\n(.*?)\r\n')
 
@@ -171,7 +171,7 @@ class GatewayApp:
         elif engine is None and not name and not needs_name:
             engine = self._default  # for routes such as /version, which are the same in all engines
         if engine is not None:
-            await _run_while_connected(_forward(engine, scope, body, send), receive)
+            await run_while_connected(_forward(engine, scope, body, send), receive)
             return
         names = join_names([name for engine in self._engines for name in engine.route.names])
         if name:
@@ -243,22 +243,6 @@ async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) 
                 message = make_error_body("The engine has died.", "ServiceUnavailable", 503)
                 await send_json(send, 503, message, [(b"retry-after", b"1")])
                 return
-
-
-async def _run_while_connected(work: Awaitable[None], receive: Receive) -> None:
-    """Awaits the work, or cancels it if the client disconnects. The request body must have been received."""
-    task = asyncio.ensure_future(work)
-    disconnect = asyncio.ensure_future(receive())
-    try:
-        await asyncio.wait((task, disconnect), return_when=asyncio.FIRST_COMPLETED)
-        # After a complete response, the server reports a disconnect immediately. The work then ends by itself.
-        await asyncio.wait((task,), timeout=_DISCONNECT_GRACE_S)
-        if task.done():
-            task.result()
-    finally:
-        disconnect.cancel()
-        task.cancel()
-        await asyncio.gather(task, disconnect, return_exceptions=True)
 
 
 def _parse_json_object(body: bytes) -> Mapping[str, Any]:

@@ -1,5 +1,6 @@
 """ASGI types, the keys and messages that our middleware adds, and error responses in OpenAI's format."""
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
@@ -19,6 +20,7 @@ KEY_NAME = "raylm.key"
 CONSENT = "raylm.consent"
 """Scope key that exists only if the request may be recorded. Its value is the name of the API key, or empty if the
 server has no keys."""
+_DISCONNECT_GRACE_S = 0.25
 
 
 def make_error_body(message: str, error_type: str, code: str | int, param: str | None = None) -> bytes:
@@ -37,6 +39,22 @@ async def send_body(send: Send, status: int, media_type: bytes, body: bytes, hea
     all_headers = [(b"content-type", media_type), length, *headers]
     await send({"type": "http.response.start", "status": status, "headers": all_headers})
     await send({"type": "http.response.body", "body": body})
+
+
+async def run_while_connected(work: Awaitable[None], receive: Receive) -> None:
+    """Awaits the work, or cancels it if the client disconnects. The request body must have been received."""
+    task = asyncio.ensure_future(work)
+    disconnect = asyncio.ensure_future(receive())
+    try:
+        await asyncio.wait((task, disconnect), return_when=asyncio.FIRST_COMPLETED)
+        # After a complete response, the server reports a disconnect immediately. The work then ends by itself.
+        await asyncio.wait((task,), timeout=_DISCONNECT_GRACE_S)
+        if task.done():
+            task.result()
+    finally:
+        disconnect.cancel()
+        task.cancel()
+        await asyncio.gather(task, disconnect, return_exceptions=True)
 
 
 def is_preflight(scope: Scope) -> bool:

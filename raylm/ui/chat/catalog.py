@@ -1,0 +1,158 @@
+"""The models of all servers, their names, and the runs that have trained them.
+
+A model has the name that its server lists. If two servers list a name, it becomes NAME@HOST:PORT. The name of a run
+means the model that serves it. A name that could mean several servers is refused.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.errors import ServingError, suggest_name
+from raylm.models.folder import derive_model_name
+from raylm.runs.run_dir import RunDir
+from raylm.serving.recording.completion_ids import parse_id, tag_model
+from raylm.ui.chat.runs import ChatRun, make_commands, read_chat_run
+from raylm.ui.chat.server import ChatServer, ListedModel
+from raylm.ui.folder import NotFoundError
+
+
+@dataclass(frozen=True, slots=True)
+class ChatModel:
+    """A model or adapter of a server. name: for clients of `raylm ui`. card: as the server lists it."""
+
+    name: str
+    server: ChatServer
+    card: ListedModel
+
+    @property
+    def full_name(self) -> str:
+        """The name with the server's address, which clients can always use."""
+        return f"{self.card.id}@{self.server.address}"
+
+    @property
+    def adapter(self) -> str | None:
+        """NAME of an adapter BASE:NAME. None for a model."""
+        return self.card.id.removeprefix(f"{self.card.parent}:") if self.card.parent else None
+
+    def resembles(self, path: str) -> bool:
+        """Returns whether this model has the name of a path or hub id. Its server may store it elsewhere."""
+        return derive_model_name(path) in (self.card.id, derive_model_name(self.card.root or self.card.id))
+
+
+@dataclass(frozen=True, slots=True)
+class ModelCatalog:
+    """The models at one moment. folder: of the runs. problems: a message for each server that has listed nothing."""
+
+    folder: Path
+    models: list[ChatModel]
+    problems: list[str]
+
+    def find(self, name: str) -> ChatModel:
+        """Returns the model for a name in a request. Raises NotFoundError, and ServingError if it is ambiguous."""
+        for model in self.models:
+            if name in (model.name, model.full_name):
+                return model
+        namesakes = [model for model in self.models if model.card.id == name]
+        if namesakes:
+            raise _make_ambiguity_error(name, namesakes)
+        run = read_chat_run(self.folder, name)
+        matches = self.list_serving(run) if run else []
+        if not matches:
+            remedy = " ".join([*self.problems, self._suggest_remedy(name, run)])
+            raise NotFoundError(f"model {name}", "no attached server serves it.", remedy)
+        return _require_one_server(name, matches)
+
+    def find_author(self, completion_id: str) -> ChatModel:
+        """Returns the model that the id of a completion names. Raises the errors of `find`."""
+        content = parse_id(completion_id)
+        matches = [model for model in self.models if content and tag_model(model.card.id) == content.model_tag]
+        if not matches:
+            raise NotFoundError("id", "is not that of a completion of an attached server.", " ".join(self.problems))
+        return _require_one_server(matches[0].card.id, matches)
+
+    def list_serving(self, run: ChatRun) -> list[ChatModel]:
+        """Returns the models that serve a run: its adapter on its base model, else its exported model.
+
+        A base model at another path counts only if none is at the run's path. If it merely has the same name, its
+        server refuses the adapter (serving/engine_check.py).
+        """
+        models = [model for model in self.models if self._is_named_after(model, run)]
+        bases = [(model, base) for model in models if (base := self.find_parent(model))]
+        return (
+            [model for model, base in bases if base.card.root == run.base]
+            or [model for model, base in bases if base.resembles(run.base)]
+            or [model for model in models if not model.adapter]
+        )
+
+    def read_run(self, model: ChatModel) -> ChatRun | None:
+        """Returns the run of an exported model, or the run with an adapter's name, which may be of another base."""
+        name = self._get_run_name(model)
+        return read_chat_run(self.folder, name) if name else None
+
+    def find_parent(self, model: ChatModel) -> ChatModel | None:
+        """Returns the model on which an adapter runs, or None for a model."""
+        siblings = (other for other in self.models if other.server is model.server)
+        return next((other for other in siblings if other.card.id == model.card.parent), None)
+
+    def find_base(self, run: ChatRun) -> ChatModel | None:
+        """Returns the base model of a run, if a server has it."""
+        models = [model for model in self.models if not model.adapter]
+        matches = [model for model in models if model.card.root == run.base]
+        matches += [model for model in models if model.resembles(run.base)]
+        return next(iter(matches), None)
+
+    def _is_named_after(self, model: ChatModel, run: ChatRun) -> bool:
+        name = self._get_run_name(model)
+        return name is not None and self.folder / name == run.path
+
+    def _get_run_name(self, model: ChatModel) -> str | None:
+        """Returns the name that the run of a model would have in the folder, or None if it cannot have one."""
+        if model.adapter or model.card.root is None:  # a gateway lists no path for a model without replicas
+            return model.adapter or model.card.id
+        export = Path(model.card.root)
+        run = RunDir(export.parent)
+        if export == run.export and run.path.is_relative_to(self.folder):
+            return str(run.path.relative_to(self.folder))
+        return None
+
+    def _suggest_remedy(self, name: str, run: ChatRun | None) -> str:
+        if run is None and self.models:
+            return suggest_name(name, [model.name for model in self.models])
+        commands = run.suggest_commands(self.folder) if run else make_commands(["MODEL"], self.folder)
+        return f"Run `{'` and `'.join(commands)}`." if commands else "The run has not exported a model yet."
+
+
+async def fetch_catalog(servers: Sequence[ChatServer], folder: Path) -> ModelCatalog:
+    """Asks all servers for their models. Nothing is cached, so a run can be used as soon as its server lists it."""
+    problems = []
+
+    async def list_models(server: ChatServer) -> list[ListedModel]:
+        try:
+            return await server.list_models()
+        except ServingError as error:
+            problems.append(str(error))
+            return []
+
+    listings = await asyncio.gather(*map(list_models, servers))
+    # A name stays ambiguous while one of its servers is down. Otherwise, its requests would go to the other one.
+    num_servers = Counter(name for server in servers for name in server.known_names)
+    models = [
+        ChatModel(card.id if num_servers[card.id] <= 1 else f"{card.id}@{server.address}", server, card)
+        for server, cards in zip(servers, listings, strict=True)
+        for card in cards
+    ]
+    return ModelCatalog(folder.resolve(), models, sorted(problems))
+
+
+def _require_one_server(name: str, matches: Sequence[ChatModel]) -> ChatModel:
+    if any(model.server is not matches[0].server for model in matches):
+        raise _make_ambiguity_error(name, matches)
+    return matches[0]
+
+
+def _make_ambiguity_error(name: str, matches: Sequence[ChatModel]) -> ServingError:
+    names = " or ".join(model.name for model in matches)
+    return ServingError(f"model {name}", "several servers have it.", f"Set model to {names}.")

@@ -1,0 +1,68 @@
+"""The chat page of `raylm serve` in a browser, with a folder of runs as adapters."""
+
+from pathlib import Path
+
+import pytest
+from fastapi.testclient import TestClient
+
+from raylm.config.ui import UiConfig
+from raylm.ui.app import create_app
+from tests.serving.servers import KEY, MODEL, running_server
+from tests.ui.browser import open_page
+from tests.ui.chat.support import HELLO, write_run
+from tests.waiting import wait_until
+
+SYSTEM = "A secret of the run."
+HTML = "<img src=x onerror=alert(1)><b>bold</b>"
+
+
+@pytest.mark.slow
+def test_a_later_run_is_compared_with_its_base_and_rated(
+    served_model_dir: Path, two_versions: Path, tmp_path: Path
+) -> None:
+    runs = tmp_path / "runs"
+    runs.mkdir()
+    settings = [f"adapters={runs}", f"record={tmp_path / 'traffic'}", "route_prefix=/llm", "dtype=float32"]
+    with running_server(served_model_dir, tmp_path, settings) as server:
+        write_run(runs / "polite", str(served_model_dir), system=SYSTEM, adapter=two_versions / "v2")
+        wait_until(lambda: f"{MODEL}:polite" in server.get("/v1/models").text, "the run is listed")
+        for path in ("/", "/v1/models", "/views/chat?run=polite", "/polite/config.yaml"):
+            assert SYSTEM not in server.get(path).text
+        config = UiConfig(folder=str(runs), servers=(server.url,), server_key_files=(str(tmp_path / "key"),))
+        ui = TestClient(create_app(config))
+        assert SYSTEM in ui.get("/views/chat?run=polite").text
+        response = ui.post("/v1/chat/completions", json={"model": "polite", "messages": HELLO, "max_tokens": 1})
+        assert response.json()["model"] == f"{MODEL}:polite"
+
+        with open_page() as page:
+            page.goto(server.url)
+            assert page.get_by_role("alert").inner_text() == "Enter a valid API key of this server."
+            page.get_by_label("API key").fill(KEY)
+            page.get_by_label("API key").press("Enter")
+            page.get_by_label("Model").select_option(MODEL)
+            page.get_by_label("System prompt").fill("Be brief.")
+            page.get_by_role("button", name="Compare").click()
+            assert page.get_by_label("Second model").input_value() == f"{MODEL}:polite"
+            assert page.get_by_label("Second system prompt").input_value() == ""
+            page.get_by_role("button", name="Sampling").click()
+            page.get_by_label("Temperature").fill("0")
+            page.get_by_label("Max tokens").fill("6")
+            page.get_by_label("Message").fill(HTML)
+            page.get_by_role("button", name="Send").click()
+
+            base, tuned = page.locator(".chat-side").all()
+            base.get_by_role("button", name="Bad").click()
+            tuned.get_by_role("button", name="Edit").click()
+            tuned.get_by_label("Better response").fill("A better one.")
+            tuned.get_by_role("button", name="Save").click()
+            request = {"max_tokens": 6, "temperature": 0}
+            prompt = [{"role": "user", "content": HTML}]
+            sides = [(base, MODEL, [{"role": "system", "content": "Be brief."}, *prompt]), (tuned, "polite", prompt)]
+            for side, model, messages in sides:
+                side.get_by_text("Recorded, thank you.").wait_for()
+                [expected] = server.client().chat.completions.create(model=model, messages=messages, **request).choices
+                assert side.locator(".chat-prompt").text_content() == HTML
+                assert side.locator(".chat-content").text_content() == expected.message.content
+                assert side.get_by_text("Cut off").is_visible() == (expected.finish_reason == "length")
+            assert page.locator(".chat-log :is(img, b)").count() == 0
+    assert any(b"A better one." in file.read_bytes() for file in (tmp_path / "traffic").rglob("*") if file.is_file())

@@ -1,0 +1,82 @@
+"""Which server and model a name means."""
+
+from pathlib import Path
+
+from fastapi.responses import Response
+from fastapi.testclient import TestClient
+
+from raylm.serving.recording.completion_ids import PREFIX, RecordingStatus, make_id
+from tests.ui.chat.support import HELLO, ScriptedServer, make_cards, write_run
+
+
+def ask(client: TestClient, model: str) -> tuple[int | str, str]:
+    """Returns the URL of the server and its name for the model, or the status and message of the error."""
+    response = client.post("/v1/chat/completions", json={"model": model, "messages": HELLO})
+    body = response.json()
+    if response.status_code == 200:
+        return body["served_by"], body["model"]
+    return response.status_code, body["error"]["message"]
+
+
+def test_a_name_of_two_servers_needs_the_address(
+    client: TestClient, first: ScriptedServer, second: ScriptedServer
+) -> None:
+    second.cards += make_cards("small", "other/small")
+    names = [f"small@{first.address}", "large", f"small@{second.address}"]
+    assert [card["id"] for card in client.get("/v1/models").json()["data"]] == names
+    assert [ask(client, name) for name in names] == [(first.url, "small"), (second.url, "large"), (second.url, "small")]
+    assert ask(client, "small") == (
+        400,
+        f"model small: several servers have it. Set model to {names[0]} or {names[2]}.",
+    )
+    first.responses["models"] = Response(status_code=503)
+    assert ask(client, "small")[0] == 400
+    assert ask(client, names[0])[0] == 404
+
+
+def test_a_request_cannot_name_a_server(client: TestClient, second: ScriptedServer) -> None:
+    assert ask(client, "small@example.com")[0] == 404
+    assert ask(client, f"small@{second.address}")[0] == 404
+    assert ask(client, "smal") == (404, "model smal: no attached server serves it. Did you mean small?")
+
+
+def test_the_name_of_a_run_means_its_adapter_on_its_base_model(
+    client: TestClient, first: ScriptedServer, second: ScriptedServer, tmp_path: Path
+) -> None:
+    runs = {"a": "org/small", "b": "org/large", "c": "other/large", "d": "/moved/medium"}
+    for name, base in runs.items():
+        write_run(tmp_path / "runs" / name, base)
+    first.cards = make_cards("small", "org/small", *runs) + make_cards("renamed", "other/large", *runs)  # a gateway
+    second.cards = make_cards("large", "org/large", *runs) + make_cards("medium", "/models/medium", *runs)
+    expected = [(first.url, "small:a"), (second.url, "large:b"), (first.url, "renamed:c"), (second.url, "medium:d")]
+    assert [ask(client, name) for name in runs] == expected
+
+
+def test_the_name_of_a_run_means_its_exported_model(client: TestClient, first: ScriptedServer, tmp_path: Path) -> None:
+    run = write_run(tmp_path / "runs" / "sft", "org/small")
+    for name in ("sft", "renamed"):
+        first.cards = make_cards(name, str(run / "export"))
+        assert ask(client, "sft") == (first.url, name)
+    first.cards = make_cards("renamed", "/elsewhere/sft/export")
+    assert ask(client, "sft")[0] == 404
+
+
+def test_a_run_that_is_not_served_gets_the_command(client: TestClient, first: ScriptedServer, tmp_path: Path) -> None:
+    folder = tmp_path / "runs"
+    write_run(folder / "sft", "org/medium")
+    first.cards = make_cards("small", "org/small", "sft")
+    status, message = ask(client, "sft")
+    assert status == 404
+    assert f"Run `raylm serve org/medium adapters={folder}` and `raylm ui {folder} servers=http" in message
+    assert first.bodies == []
+
+
+def test_feedback_reaches_the_server_of_the_completion(
+    client: TestClient, first: ScriptedServer, second: ScriptedServer
+) -> None:
+    content = make_id("large", "", RecordingStatus.RECORDED, day=1, writer=b"abc", secret=b"")
+    feedback = {"id": PREFIX + content.encode(), "rating": 1}
+    assert client.post("/v1/feedback", json=feedback).status_code == 200
+    assert client.post("/v1/feedback", json={**feedback, "model": "large"}).status_code == 200
+    assert client.post("/v1/feedback", json={**feedback, "id": "other"}).status_code == 404
+    assert (first.bodies, second.bodies) == ([], [feedback] * 2)
