@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator
 
@@ -55,6 +55,9 @@ class UiConfig(ApplicationConfig):
     SmolLM2-135M-Instruct."""
     servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
     """URLs of the servers that the chat may use, such as http://127.0.0.1:8000."""
+    server_key_files: Annotated[tuple[Literal["none"] | AbsoluteLocation, ...], BeforeValidator(wrap_in_list)] = ()
+    """Files with the API keys of `servers`: one for all, or one for each, with `none` for a server without a key.
+    Default: the key in the environment variable VLLM_API_KEY, if set."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum size of an uploaded file in MiB."""
     token_file: AbsoluteLocation | None = None

@@ -5,12 +5,13 @@ from fastapi.responses import HTMLResponse, Response
 
 from raylm.config.ui import UiConfig
 from raylm.pages.render import read_chart_library, render, render_document
+from raylm.ui.chat import routes as chat
 from raylm.ui.errors import add_error_handlers
 from raylm.ui.fine_tuning import routes as fine_tuning
 from raylm.ui.new_run import routes as new_run
 from raylm.ui.views import routes as views
 
-_SCRIPTS = ("pages/charts.js", "ui/views/views.js", "ui/new_run/new_run.js", "ui/shell.js")
+_SCRIPTS = ("pages/charts.js", "ui/views/views.js", "ui/new_run/new_run.js", "pages/chat.js", "ui/shell.js")
 
 
 def create_app(config: UiConfig) -> FastAPI:
@@ -31,4 +32,5 @@ def create_app(config: UiConfig) -> FastAPI:
     app.include_router(views.create_router(config))
     app.include_router(fine_tuning.create_router(config))
     app.include_router(new_run.create_router(config))
+    app.include_router(chat.create_router(config))
     return app
