@@ -126,7 +126,8 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
 def _explain(options: Namespace) -> None:
     rows = raylm.explain(options.run_dir, step=options.step, row=options.row, count=options.rows)
     if options.json:
-        print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
+        lines = [{key: value for key, value in dataclasses.asdict(row).items() if key != "spans"} for row in rows]
+        print(json.dumps(lines, ensure_ascii=False))
         return
     previous_text = ""
     for row in rows:

@@ -106,6 +106,13 @@ class ChatPanel extends HTMLElement {
     this.#labelImages()
   }
 
+  #restoreImages(files) {
+    const transfer = new DataTransfer()
+    for (const file of files) transfer.items.add(file)
+    this.#control("images").files = transfer.files
+    this.#labelImages()
+  }
+
   #labelImages() {
     const count = this.#control("images").files.length
     this.#control("attach").textContent = count ? `Remove ${count} image${count > 1 ? "s" : ""}` : "Add images"
@@ -136,7 +143,10 @@ class ChatPanel extends HTMLElement {
     } catch (error) {
       showError(this.querySelector(".chat-problem"), error)
     }
-    if (!answered.includes(true) && !signal.aborted) input.value ||= text
+    if (!answered.includes(true) && !signal.aborted && !input.value) {
+      input.value = text
+      this.#restoreImages(files)
+    }
     this.#setRunning(null)
   }
 }

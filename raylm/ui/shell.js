@@ -8,6 +8,7 @@ const TOKEN_KEY = `raylm.token:${location.pathname}`
 const view = document.getElementById("view")
 const login = document.getElementById("login")
 const connection = document.getElementById("connection")
+const refusal = create("div")
 let visit = new AbortController()
 
 function setToken(token) {
@@ -57,7 +58,7 @@ async function refresh(signal) {
     const content = await fetchView(signal)
     for (const element of view.querySelectorAll("[data-live]")) {
       const latest = content.getElementById(element.id)
-      if (latest && latest.sentHtml !== element.sentHtml) element.replaceWith(latest)
+      if (latest && latest.sentHtml !== element.sentHtml) replaceInPlace(element, latest)
     }
     connection.hidden = true
     view.dispatchEvent(new Event("refresh", {bubbles: true}))
@@ -68,15 +69,25 @@ async function refresh(signal) {
   }
 }
 
+// Replaces an element, and keeps the scroll positions of its tables.
+function replaceInPlace(element, latest) {
+  const listScrollable = root => [root, ...root.querySelectorAll(".scroll")]
+  const positions = listScrollable(element).map(({scrollLeft, scrollTop}) => [scrollLeft, scrollTop])
+  element.replaceWith(latest)
+  listScrollable(latest).forEach((scrollable, index) => scrollable.scrollTo(...positions[index] ?? [0, 0]))
+}
+
 view.addEventListener("click", async event => {
   const button = event.target.closest("button[data-post]")
   if (!button) return
   button.disabled = true
+  refusal.replaceChildren()
   try {
     await call(button.dataset.post, {method: "POST"})
     await refresh(visit.signal)
   } catch (error) {
-    button.after(create("p", {className: "error", role: "alert"}, error.message))
+    showError(refusal, error)
+    view.prepend(refusal)  // not next to the button, which the next update replaces
   }
   button.disabled = false
 })

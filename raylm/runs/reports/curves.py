@@ -9,9 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.json
 
-from raylm.errors import RunDirError
 from raylm.pages.charts import ChartLine, thin_line
-from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE
+from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
 
 _PANELS = {
     "reward": r"(train|eval)/reward",
@@ -60,29 +59,14 @@ class Panel:
 
 
 def read_series(run_dir: Path) -> dict[str, Series]:
-    """Returns each metric of metrics.jsonl. Raises RunDirError if a complete line is damaged.
-
-    Arrow reads the file several times as fast as `read_metrics`, which matters for a page that follows a long run.
-    """
-    path = run_dir / METRICS_FILE
-    try:
-        content = path.read_bytes()
-    except FileNotFoundError:
-        return {}
-    size = content.rfind(b"\n") + 1  # the run may be writing the last line
-    if not size:
-        return {}
-    try:
-        table = pyarrow.json.read_json(pa.BufferReader(memoryview(content)[:size]))
-        steps = table["step"]
-    except (pa.ArrowInvalid, KeyError) as error:
-        raise RunDirError(str(path), f"is damaged: {error}") from None
+    """Returns each metric of metrics.jsonl. Skips damaged lines, and values that are not numbers."""
+    table = _read_table(run_dir)
     series = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         is_number = pa.types.is_integer(column.type) or pa.types.is_floating(column.type)
         if is_number and name not in ("step", "time"):
             values = column.drop_null().to_numpy().astype(np.float64)
-            series[name] = Series(steps.filter(column.is_valid()).to_numpy(), values)
+            series[name] = Series(table["step"].filter(column.is_valid()).to_numpy(), values)
     return series
 
 
@@ -98,6 +82,8 @@ def build_panels(
     metrics = {title: [name for name in names if re.fullmatch(pattern, name)] for title, pattern in _PANELS.items()}
     shown = {name for group in metrics.values() for name in group}
     metrics |= {name: [name] for name in names if name not in shown and name not in METRIC_NAMES}
+    if len(runs) > 1:
+        metrics = _split_by_metric(metrics)
     panels = []
     for title, group in metrics.items():
         curves = []
@@ -111,6 +97,31 @@ def build_panels(
         if curves:
             panels.append(Panel(title, title not in _SMOOTH_PANELS, curves))
     return panels
+
+
+def _read_table(run_dir: Path) -> pa.Table:
+    """Returns a row for each line. Arrow's parser is several times as fast as `read_metrics`, which matters for a page
+    that follows a long run. But it refuses a file with a damaged line, or with a callback's values of mixed types."""
+    try:
+        content = (run_dir / METRICS_FILE).read_bytes()
+        size = content.rfind(b"\n") + 1  # the run may be writing the last line
+        return pyarrow.json.read_json(pa.BufferReader(memoryview(content)[:size]))
+    except (FileNotFoundError, pa.ArrowInvalid):
+        lines = read_metrics(run_dir)
+    numbers = [{name: float(value) for name, value in line.items() if type(value) in (int, float)} for line in lines]
+    names = dict.fromkeys(name for line in numbers for name in line)
+    columns = {name: [line.get(name) for line in numbers] for name in names}
+    return pa.table(columns | {"step": [line["step"] for line in lines]})
+
+
+def _split_by_metric(charts: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Returns charts with one metric each, of training and of evaluation. With several runs, colors mean runs."""
+    split: dict[str, list[str]] = {}
+    for title, metrics in charts.items():
+        names = [re.sub(r"^(train|eval)/", "", metric) for metric in metrics]
+        for name, metric in zip(names, metrics, strict=True):
+            split.setdefault(title if len(set(names)) == 1 else name, []).append(metric)
+    return split
 
 
 def _select_steps(series: Series, first: int | None, last: int | None) -> ChartLine:

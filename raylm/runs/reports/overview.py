@@ -50,7 +50,9 @@ class RunOverview:
 
 def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     """Returns the state and the main numbers of a run. series: its metrics."""
-    events = [*read_events(run_dir), *read_events(RunDir(run_dir).start)]
+    events = read_events(run_dir)
+    if not events or is_locked(run_dir / MARKER):  # otherwise, a start that was refused has left these events
+        events += read_events(RunDir(run_dir).start)
     state = find_state(run_dir, events)
     step = find_last_step(series)
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), OPEN_END)

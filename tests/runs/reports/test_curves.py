@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raylm.errors import RunDirError
 from raylm.runs.metrics import MetricsWriter, read_metrics
 from raylm.runs.reports.curves import Series, build_panels, read_series
 
@@ -35,9 +34,10 @@ def test_missing_and_damaged_files(tmp_path: Path) -> None:
     assert read_series(tmp_path) == {}
     (tmp_path / "metrics.jsonl").write_text('{"step": 1')
     assert read_series(tmp_path) == {}
-    (tmp_path / "metrics.jsonl").write_text('{"step": 1\n' + json.dumps({"step": 2}) + "\n")
-    with pytest.raises(RunDirError, match=r"metrics\.jsonl: is damaged"):
-        read_series(tmp_path)
+    lines = [{"step": 1, "mine": False}, {"step": 2, "mine": 0.5}, {"step": 3, "mine": "n/a", "other": [1]}]
+    (tmp_path / "metrics.jsonl").write_text('{"step": 1\n\0\0\n' + "".join(json.dumps(line) + "\n" for line in lines))
+    ((name, series),) = read_series(tmp_path).items()
+    assert (name, series.steps.tolist(), series.values.tolist()) == ("mine", [2], [0.5])
 
 
 @pytest.mark.parametrize(
@@ -60,6 +60,12 @@ def test_a_run_has_one_color_in_all_charts() -> None:
     runs = {"a": {"train/loss": ONE_POINT}, "b": dict.fromkeys(["eval/loss", "train/loss", "train/kl"], ONE_POINT)}
     curves = [(curve.name, curve.color) for panel in build_panels(runs) for curve in panel.curves]
     assert curves == [("a: train/loss", 0), ("b: train/loss", 1), ("b: eval/loss", 1), ("b: train/kl", 1)]
+
+
+def test_with_several_runs_a_chart_has_one_metric() -> None:
+    metrics = dict.fromkeys(["train/rewards/chosen", "eval/rewards/chosen", "train/rewards/rejected"], ONE_POINT)
+    panels = build_panels({"a": metrics, "b": metrics})
+    assert [(panel.title, len(panel.curves)) for panel in panels] == [("rewards/chosen", 4), ("rewards/rejected", 2)]
 
 
 def test_a_zoom_has_every_step_and_reaches_the_edges() -> None:

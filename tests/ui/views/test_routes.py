@@ -9,7 +9,7 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.evaluation.run import compare_folders
 from raylm.runs.metrics import EventsWriter, MetricsWriter
-from raylm.runs.run_dir import MARKER
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.journal import Journal
 from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
@@ -59,14 +59,23 @@ def test_the_list_follows_a_run_until_its_process_ends(client: TestClient, folde
     assert NASTY in show(client, "run", name="second").text
 
 
+def test_a_refused_start_does_not_change_the_state_of_a_run(client: TestClient, folder: Path) -> None:
+    run = RunDir(write_run(folder / "run", [1]))
+    run.start.mkdir()
+    EventsWriter(run.start).write("tokenizing")
+    with lock_file(run.path / MARKER):
+        assert show(client, "run", name="run").text.split()[:3] == ["run", "running", "tokenizing"]
+    assert show(client, "run", name="run").text.split()[:2] == ["run", "done"]
+
+
 def test_a_damaged_run_is_listed_with_its_problem(client: TestClient, folder: Path) -> None:
     write_run(folder / "good", [1])
-    (write_run(folder / "bad", [1]) / "metrics.jsonl").write_text("no JSON\n")
+    (write_run(folder / "bad", [1]) / "config.yaml").write_text("model: m\n")
     (folder / "other").mkdir()
     (folder / "other/report.json").write_text('{"of": "another program"}')
     assert list(list_runs(client)) == ["good"]
     text = show(client, "runs").text
-    assert "bad/metrics.jsonl: is damaged" in text
+    assert "bad: has a config.yaml that this version" in text
     assert "other" not in text
 
 
