@@ -68,6 +68,7 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
     tmp_path: Path, tiny_model_dir: Path
 ) -> None:
@@ -105,6 +106,7 @@ def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_a_ray_job(tmp_path: Path, tiny_model_dir: Path) -> None:
     with head_node(num_cpus=3) as head:  # a process reads the token of a cluster only once
         program = "import sys; from tests.ui.fine_tuning.test_jobs import run_on_cluster; run_on_cluster(*sys.argv[1:])"

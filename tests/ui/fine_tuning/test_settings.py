@@ -88,6 +88,7 @@ def test_refused_requests(api: Api, fields: dict[str, Any], message: str) -> Non
     assert message in refuse(api, api.upload(make_chats(2)), **fields)
 
 
+@pytest.mark.integration
 def test_a_bad_row_at_any_line_has_the_message_of_the_command_line(api: Api) -> None:
     bad_file = api.upload([*make_chats(1100), {"messages": [{"role": "bot2", "content": "a"}]}], "my chats.jsonl")
     assert refuse(api, bad_file).startswith("my chats.jsonl: line 1101: ")
@@ -98,6 +99,7 @@ def test_a_bad_row_at_any_line_has_the_message_of_the_command_line(api: Api) -> 
     assert "{path: tickets.csv, columns: {" in advice
 
 
+@pytest.mark.integration
 def test_rows_cannot_name_images_in_any_format(api: Api, tmp_path: Path) -> None:
     path = tmp_path / "secret.png"
     Image.new("RGB", (8, 8)).save(path)
