@@ -11,6 +11,8 @@ from raylm.errors import RaylmError
 from raylm.serving.middleware.asgi import make_error_body
 from raylm.ui.folder import NotFoundError
 
+_MAX_FAULTS = 10
+
 
 def add_error_handlers(app: FastAPI) -> None:
     """Replaces FastAPI's own responses to errors."""
@@ -35,7 +37,7 @@ def _respond_with_error(request: Request, error: RaylmError) -> Response:
 
 def _respond_to_invalid_request(request: Request, error: RequestValidationError) -> Response:
     """Names each field that is wrong. The values are not repeated, because they can be large."""
-    faults = error.errors()
+    faults = error.errors()[:_MAX_FAULTS]
     if faults[0]["type"] == "json_invalid":
         return make_error_response(400, "The request body is not valid JSON.")
     # A location starts with the part of the request, such as `body` or `query`.

@@ -16,8 +16,9 @@ def locate(folder: Path, name: str) -> Path:
     """
     try:
         path = (folder / name).resolve()
-        if not Path(name).is_absolute() and path.is_relative_to(folder.resolve()) and path.is_dir():
+        is_hidden = any(part.startswith(".") for part in path.relative_to(folder.resolve()).parts)  # such as uploads
+        if not Path(name).is_absolute() and not is_hidden and path.is_dir():
             return path
-    except (OSError, RuntimeError, ValueError):  # too long, a loop of links, or a null byte
+    except (OSError, RuntimeError, ValueError):  # too long, a loop of links, a null byte, or outside
         pass
     raise NotFoundError(name, "is not in the folder of the runs.")

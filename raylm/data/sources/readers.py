@@ -34,8 +34,8 @@ _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
 _HEADER_CHARS = 2**16
 """Characters of a CSV file's first line that determine its separator."""
-_MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]|\\.)*"|[\w.+-]+)\s*'
-"""A JSON key with a string, a number or a word as its value."""
+_MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
+"""A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
 _LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
 _LMFLOW_TYPE = re.compile(r'"type"\s*:\s*"([^"]*)"')
 _LMFLOW_END = re.compile(rf"\]\s*(?:,{_MEMBER})*\}}")

@@ -2,6 +2,7 @@
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -84,13 +85,18 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
         except ModelError as error:
             return error
 
+    def find_run_rank(name: str) -> int | None:
+        with suppress(ModelError, OSError, DataError):
+            return store.check(name, linear_shapes, max_rank)
+        return None
+
     where = f"adapters {format_path(str(args.adapter or args.adapters))}"
     try:
         with ThreadPoolExecutor(_NUM_READER_THREADS) as pool:
             all_names = store.list_names()
             runs = set(filter(store.is_run, all_names))
             names = [name for name in all_names if name not in runs]
-            run_results = list(pool.map(get_rank_or_error, runs))
+            run_ranks = list(filter(None, pool.map(find_run_rank, runs)))
             results = list(pool.map(get_rank_or_error, names))
             probes = list(pool.map(store.read_probe, names))
     except (OSError, DataError) as error:
@@ -99,7 +105,8 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     errors = [outcome for outcome in results if isinstance(outcome, ModelError)]
     if errors and args.adapter is not None:
         raise ModelError(args.adapter, errors[0].problem, errors[0].remedy)
-    if errors and len(errors) == len(names) and any(isinstance(get_rank_or_error(name, None), int) for name in names):
+    fits_none = errors and len(errors) == len(names) and not run_ranks
+    if fits_none and any(isinstance(get_rank_or_error(name, None), int) for name in names):
         problem = f"none of them fits {args.model}: {errors[0].where} {errors[0].problem}"
         raise ModelError(where, problem, "Serve the model that they were trained on.")
     for name, probe in zip(names, probes, strict=True):
@@ -108,7 +115,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             logger.warning("%s", warning)
     for outcome in errors:
         logger.warning("%s Other adapters are served.", outcome)
-    ranks = [outcome for outcome in (*results, *run_results) if isinstance(outcome, int)]
+    ranks = [outcome for outcome in (*results, *run_ranks) if isinstance(outcome, int)]
     if runs or not ranks:  # later runs can have higher ranks
         ranks.append(DEFAULT_RANK)
     accepted = {

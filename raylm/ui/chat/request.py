@@ -7,14 +7,18 @@ those of its next version. The cost: audio, video and vLLM's other extensions ne
 from typing import Annotated, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationError
+from pydantic_core import from_json
 
 from raylm.errors import ServingError
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
 
+_MAX_VALUES = 20_000
+
 
 def parse_body(body_type: type[BodyT], body: bytes) -> BodyT:
     """Returns the validated JSON body of a request. Raises ServingError, which names the field."""
+    _check_size(body)
     try:
         return body_type.model_validate_json(body)
     except ValidationError as error:
@@ -25,6 +29,21 @@ def parse_body(body_type: type[BodyT], body: bytes) -> BodyT:
     if details["type"] == "extra_forbidden":
         raise ServingError(where, "is not a field that raylm ui forwards.", "Remove it.")
     raise ServingError(where, f"{details['msg'].removeprefix('Value error, ')}.")
+
+
+def _check_size(body: bytes) -> None:
+    """Raises ServingError for a body with too many values. pydantic would need minutes to report an error for each."""
+    try:
+        pending: list[JsonValue] = [from_json(body)]
+    except ValueError:  # pydantic reports it
+        return
+    for _ in range(_MAX_VALUES):
+        if not pending:
+            return
+        value = pending.pop()
+        if isinstance(value, dict | list):
+            pending += value.values() if isinstance(value, dict) else value
+    raise ServingError("the request", f"has more than {_MAX_VALUES:,} values.", "Send fewer messages or tools.")
 
 
 def _check_image_url(url: str) -> str:

@@ -20,9 +20,8 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError, first_line
 from raylm.serving.middleware.api_keys import read_api_key
 from raylm.serving.middleware.asgi import Receive, Scope, Send, make_error_body, run_while_connected, send_json
-from raylm.utils.urls import LOOPBACK, hide_secrets
+from raylm.utils.urls import LOOPBACK
 
-_URL = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d+)?(/[\w./-]*)?", re.ASCII)
 _LIST_TIMEOUT = httpx.Timeout(15.0, connect=3.0)
 """Longer than a gateway waits for the lists of its engines."""
 _FORWARD_TIMEOUT = httpx.Timeout(None, connect=10.0)
@@ -62,10 +61,7 @@ class ChatServer:
     """A server with OpenAI's API."""
 
     def __init__(self, url: str, api_key: str | None) -> None:
-        """Raises ConfigError for an invalid URL or key."""
-        if not _URL.fullmatch(url):
-            remedy = "Write it as http://HOST:PORT, with the route prefix if any. Put a key into server_key_files."
-            raise ConfigError("servers", f"{hide_secrets(url)} is not the URL of a server.", remedy)
+        """Raises ConfigError for an invalid key."""
         if api_key and not re.fullmatch(r"[!-~]+", api_key):  # the error of httpx would quote the key
             raise ConfigError("server_key_files", f"the key for {url} has spaces, or is not ASCII.", "Check the key.")
         self.url = url.rstrip("/").removesuffix("/v1")

@@ -128,12 +128,15 @@ class JobFolder:
         exit_code: of `raylm train`; negative for a signal, and None if the runner was killed.
         """
         history = self.read_history()
-        if any(event["phase"] == "done" for event in read_events(self.locate_run(self.read_record()).path)):
+        start = history.find("running")
+        events = read_events(self.locate_run(self.read_record()).path)
+        # An earlier end is of another run, which the command line has written into the same directory.
+        if start and any(event["phase"] == "done" and event["time"] >= start.time for event in events):
             return "succeeded", ""
-        if exit_code in (0, -signal.SIGTERM, 128 + signal.SIGTERM):  # also a stop that did not come from the server
-            return "paused", ""
-        error = _describe_error(exit_code, self.read_log_tail(history.attempt))
-        return "paused" if history.find("stopping") else "failed", error
+        is_terminated = exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM)
+        if exit_code == 0 or (is_terminated and history.find("stopping", "cancelled")):
+            return "paused", ""  # exit code 0 also after a stop that did not come from the server
+        return "failed", _describe_error(exit_code, self.read_log_tail(history.attempt))
 
 
 def list_job_folders(root: Path) -> list[JobFolder]:
@@ -146,6 +149,6 @@ def _describe_error(exit_code: int | None, log: str) -> str:
     _, *messages = re.split(r"^error: ", log, flags=re.MULTILINE)
     if messages:
         return str(messages[-1]).strip()
-    if exit_code is None or exit_code < 0:
+    if exit_code is None or exit_code == -signal.SIGKILL:
         return "The job was killed, for example for lack of memory. Resume it to continue from its last checkpoint."
     return f"`raylm train` has ended with exit code {exit_code}: {last_line(log)}"

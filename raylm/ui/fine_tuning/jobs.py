@@ -10,6 +10,7 @@ from pathlib import Path
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, ConfigError, RunDirError
 from raylm.models.folder import derive_model_name
+from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.ui.fine_tuning.job_folder import (
@@ -25,7 +26,7 @@ from raylm.ui.fine_tuning.job_folder import (
 from raylm.ui.fine_tuning.launch import find_ray_job_end, start_process, submit_ray_job
 from raylm.ui.fine_tuning.recipes import list_models
 from raylm.ui.fine_tuning.request import JobRequest
-from raylm.ui.fine_tuning.settings import check_job
+from raylm.ui.fine_tuning.settings import CheckedJob
 from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id, lock_state
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.ui.folder import NotFoundError
@@ -69,6 +70,12 @@ class FineTuneJob:
         """The run directory. It is empty until the training starts."""
         return self.folder.locate_run(self.record)
 
+    @property
+    def is_superseded(self) -> bool:
+        """Whether the command line has continued or replaced the run after the job has ended."""
+        attempts = read_attempts(self.run.path)
+        return bool(self.end and attempts and attempts[-1].time > self.end.time)
+
     def read_log_lines(self, count: int = 20) -> list[str]:
         """Returns the last lines of the output of the last attempt."""
         return self.folder.read_log_tail(self.history.attempt).splitlines()[-count:]
@@ -107,9 +114,8 @@ def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
     return next(path for path in paths if not path.exists() and not path.is_symlink())
 
 
-def create_job(config: UiConfig, request: JobRequest) -> FineTuneJob:
-    """Checks a request and starts its job. Raises RaylmError before anything is written."""
-    checked = check_job(config, request)
+def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> FineTuneJob:
+    """Starts the job of a request. checked: its result of `check_job`. Raises RaylmError."""
     with lock_state(Path(config.folder)):
         for file_id in request.file_ids:
             UploadStore(Path(config.folder)).find(file_id)  # it may have been deleted during the check

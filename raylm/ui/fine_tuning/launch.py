@@ -1,6 +1,5 @@
 """Starts the runner of a job (runner.py): as a Ray job on a cluster, and otherwise as a detached process."""
 
-import os
 import shlex
 import subprocess
 import sys
@@ -9,21 +8,16 @@ from collections.abc import Callable
 from typing import IO, TypeVar
 
 from raylm.errors import ClusterError, first_line
+from raylm.serving.application import make_runtime_env
 from raylm.ui.fine_tuning.job_folder import JobFolder
 from raylm.utils.cluster import HEAD
 from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
 
 T = TypeVar("T")
 
-_TOKEN_VARIABLE = "RAYLM_UI_TOKEN"
 _STOP_WAIT_S = 600
 """Time for a step and a checkpoint after `ray job stop`."""
 _TIMEOUT_S = 120
-
-
-def build_child_environment() -> dict[str, str]:
-    """Returns the environment of this process without the token of the server."""
-    return {name: value for name, value in os.environ.items() if name != _TOKEN_VARIABLE}
 
 
 def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
@@ -36,7 +30,6 @@ def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
             stdout=log,
             stderr=log,
             cwd=job.path,
-            env=build_child_environment(),
             pass_fds=[lock.fileno()],
             start_new_session=True,
         )
@@ -81,10 +74,9 @@ def _submit(name: str, entrypoint: str) -> None:
     import ray
     from ray.job_submission import JobSubmissionClient
 
-    # The nodes may have the token too. A runtime environment cannot remove a variable, so it becomes empty.
-    variables = {STOP_WAIT_VARIABLE: str(_STOP_WAIT_S), _TOKEN_VARIABLE: ""}
+    runtime_env = make_runtime_env({STOP_WAIT_VARIABLE: str(_STOP_WAIT_S)})
     client = JobSubmissionClient(ray.get_runtime_context().gcs_address)
-    client.submit_job(entrypoint=entrypoint, submission_id=name, runtime_env={"env_vars": variables})
+    client.submit_job(entrypoint=entrypoint, submission_id=name, runtime_env=runtime_env)
 
 
 def _find_end(name: str) -> str | None:

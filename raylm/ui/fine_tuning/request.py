@@ -99,13 +99,22 @@ class JobRequest(_ClosedModel):
     integrations: list[object] | None = None
 
     recipe: RecipeName | None = None
-    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1)]] = {}
+    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1, max_length=100)]] = {}
     system: Annotated[str, Field(max_length=100_000)] | None = None
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
     learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     max_seq_len: Annotated[int, Field(ge=8, le=2**20)] | None = None
     max_steps: Annotated[int, Field(ge=1, le=100_000)] | None = None
     num_workers: Annotated[int, Field(ge=1, le=64)] = 1
+
+    @field_validator("columns")
+    @classmethod
+    def refuse_repeated_columns(cls, columns: dict[str, str | list[str]]) -> dict[str, str | list[str]]:
+        """Columns of a list are joined, so repetitions would multiply the size of the rows."""
+        for names in columns.values():
+            if isinstance(names, list) and len(set(names)) < len(names):
+                raise ValueError("a list names a column twice. Remove the repetition")
+        return columns
 
     @field_validator("integrations")
     @classmethod

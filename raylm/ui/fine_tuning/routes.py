@@ -1,9 +1,10 @@
-"""The routes `/v1/files` and `/v1/fine_tuning/jobs`. They are not coroutines, so FastAPI runs them in threads."""
+"""The routes `/v1/files` and `/v1/fine_tuning/jobs`. Their work blocks, so it runs in threads."""
 
 from pathlib import Path
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Form, Query, Request, UploadFile
+from fastapi import APIRouter, Form, HTTPException, Query, Request, UploadFile
+from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import FileResponse
 from openai.types import FileDeleted, FileObject
 from openai.types.fine_tuning import FineTuningJobEvent
@@ -11,6 +12,7 @@ from openai.types.fine_tuning.jobs import FineTuningJobCheckpoint
 from pydantic import BaseModel, ConfigDict
 
 from raylm.config.ui import UiConfig
+from raylm.serving.middleware.admission import CLIENT_CLOSED_REQUEST
 from raylm.ui.fine_tuning import jobs
 from raylm.ui.fine_tuning.objects import (
     JobObject,
@@ -22,6 +24,7 @@ from raylm.ui.fine_tuning.objects import (
     paginate,
 )
 from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import UploadStore
 
 _Limit = Annotated[int, Query(ge=1, le=10_000)]
@@ -81,8 +84,11 @@ def _create_jobs_router(config: UiConfig) -> APIRouter:
     router = APIRouter()
 
     @router.post("")
-    def create_job(request: JobRequest) -> JobObject:
-        return describe_job(jobs.create_job(config, request))
+    async def create_job(request: JobRequest, connection: Request) -> JobObject:
+        checked = await run_in_threadpool(check_job, config, request)
+        if await connection.is_disconnected():  # after a timeout, the `openai` client sends the request again
+            raise HTTPException(CLIENT_CLOSED_REQUEST, "The client has disconnected, so no job was created.")
+        return await run_in_threadpool(lambda: describe_job(jobs.create_job(config, request, checked)))
 
     @router.get("")
     def list_jobs(request: Request, after: str | None = None, limit: _Limit = 20) -> ObjectList[JobObject]:

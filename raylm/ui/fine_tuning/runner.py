@@ -5,6 +5,7 @@ job, so any server can stop it, from any node. It stops the training with SIGTER
 """
 
 import argparse
+import json
 import math
 import signal
 import subprocess
@@ -41,7 +42,9 @@ def _wait_for_turn(job: JobFolder) -> None:
 
     def is_ahead(other: JobFolder) -> bool:
         history = other.read_history()
-        return history.attempt_events[0].time < queued_at and not history.end and is_locked(other.lock)
+        if not history.events or not is_locked(other.lock):  # its folder was deleted, or it has ended
+            return False
+        return history.attempt_events[0].time < queued_at and not history.end
 
     for other in job.list_others():
         while is_ahead(other) and not _should_stop(job.read_history()):
@@ -60,7 +63,8 @@ def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
 
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:
-    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml)]
+    run = job.locate_run(job.read_record())  # not that of the YAML file, if the folder of the runs was copied
+    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml), f"run.dir={json.dumps(str(run.path))}"]
     if attempt > 1:
         command.append("training.resume=auto")
     job.append("running")

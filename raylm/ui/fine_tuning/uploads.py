@@ -45,6 +45,7 @@ class UploadStore:
 
     def add(self, filename: str, content: BinaryIO, *, max_mib: float) -> Upload:
         """Stores a file. Raises DataError if it is empty, too large or of another type, and RunDirError."""
+        filename = filename.encode(errors="replace").decode()  # it can have half of a surrogate pair
         num_bytes = content.seek(0, 2)
         content.seek(0)
         upload = Upload(id=create_id(_ID_PREFIX), filename=filename, num_bytes=num_bytes, created_at=time.time())

@@ -44,17 +44,24 @@ class FirstRows:
 
 
 def read_upload_start(path: Path) -> FirstRows:
-    """Returns the columns of a file. It has none if no row can be read; the check of the job reports why."""
+    """Returns the columns of a file. It has none if no row can be read; the check of the job reports why.
+
+    Raises DataError if it has too many.
+    """
     from raylm.data.formats.columns import suggest_columns
     from raylm.data.schema import parse_if_json
     from raylm.data.sources.readers import read_rows
 
     values = (parse_if_json(raw.text) for raw in islice(read_rows(str(path)), _NUM_EXAMPLES))
     rows = [value for value in values if isinstance(value, dict)]
+    names_in_file = list(dict.fromkeys(name for row in rows for name in row))
+    if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
+        problem = f"has {len(names_in_file):,} columns, but the page can show {_MAX_COLUMNS}."
+        raise DataError(path.name, problem, "Remove those that are not needed, and upload it again.")
     row_kind = _detect_row_kind(path)
     suggestion = suggest_columns(rows) if rows and not row_kind else {}
     columns = []
-    for name in islice(dict.fromkeys(name for row in rows for name in row), _MAX_COLUMNS):
+    for name in names_in_file:
         keys = [key for key, names in suggestion.items() if name in ([names] if isinstance(names, str) else names)]
         key = next((key for key in [*keys, name] if key in get_args(ColumnKey) and not row_kind), "")
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]

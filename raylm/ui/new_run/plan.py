@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from pydantic import TypeAdapter
 
 from raylm.errors import ConfigError, last_line
-from raylm.ui.fine_tuning.launch import build_child_environment
 
 if TYPE_CHECKING:
     from raylm.training.planning.plan import Plan
@@ -35,9 +34,7 @@ def compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
     with tempfile.TemporaryDirectory(prefix="raylm-plan-") as folder:
         (Path(folder) / "run.yaml").write_text(yaml, encoding="utf-8")
         try:
-            process = subprocess.run(
-                command, capture_output=True, text=True, cwd=folder, env=build_child_environment(), timeout=_TIMEOUT_S
-            )
+            process = subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise ConfigError("raylm plan", f"has not finished within {_TIMEOUT_S} s.", "Try again.") from None
     if process.returncode not in (0, _DOES_NOT_FIT):

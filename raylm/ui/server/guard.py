@@ -44,6 +44,9 @@ class _BodyLimit:
     refusal: str
 
 
+_DEFAULT_LIMIT = _BodyLimit(2**20, "The request body is larger than 1 MiB.")
+
+
 class AccessGuard:
     """Refuses requests with a foreign host or origin, without the token, that change something although `read_only` is
     set, or whose body is too large. Adds security headers to all responses.
@@ -61,7 +64,7 @@ class AccessGuard:
         )
         limits = LimitsConfig()  # as in `raylm serve`, because chat messages can contain images
         refusal = f"The request body is larger than {limits.max_request_mib:g} MiB."
-        self._default_limit = _BodyLimit(limits.max_request_bytes, refusal)
+        self._chat_limit = _BodyLimit(limits.max_request_bytes, refusal)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -72,7 +75,7 @@ class AccessGuard:
             return
         route = get_route(scope)
         request = (scope["method"], route)
-        limit = self._upload_limit if request == _UPLOAD_REQUEST else self._default_limit
+        limit = self._choose_limit(request)
         send = _add_security_headers(send, _PAGE_POLICY if route == "/" else _DATA_POLICY)
         if refusal := self._find_refusal(request, Headers(scope=scope), limit):
             await refusal(scope, receive, send)
@@ -80,6 +83,11 @@ class AccessGuard:
             await send_slash_redirect(scope, send)
         else:
             await self._app(scope, _limit_body(receive, limit), send)
+
+    def _choose_limit(self, request: tuple[str, str]) -> _BodyLimit:
+        if request == _UPLOAD_REQUEST:
+            return self._upload_limit
+        return self._chat_limit if request in _CHAT_REQUESTS else _DEFAULT_LIMIT
 
     def _find_refusal(self, request: tuple[str, str], headers: Headers, limit: _BodyLimit) -> Response | None:
         """Returns the response to a request that is not allowed. Does not read its body. request: method and route."""

@@ -128,7 +128,10 @@ def _build_application(config: UiConfig, key: ApiKey, proxy: HttpProxy) -> "Appl
         graceful_shutdown_timeout_s=2,
         logging_config={"enable_access_log": False},
     )
-    resolved = config.model_copy(update={"cluster_address": context.gcs_address, "allowed_hosts": allowed_hosts})
+    # The replica has another working directory.
+    models = tuple(os.path.abspath(model) if os.path.exists(model) else model for model in config.models)
+    update = {"cluster_address": context.gcs_address, "allowed_hosts": allowed_hosts, "models": models}
+    resolved = config.model_copy(update=update)
     return deployment.bind(config=resolved, key=key, folder_inode=os.stat(config.folder).st_ino)
 
 

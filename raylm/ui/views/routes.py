@@ -1,5 +1,6 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -9,7 +10,7 @@ from fastapi.responses import HTMLResponse, Response
 from pydantic_core import to_json
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError, RaylmError
+from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.evaluation.page import TEMPLATE, read_evaluation_report
 from raylm.models.folder import derive_model_name
 from raylm.pages.render import render
@@ -20,7 +21,7 @@ from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
-from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
+from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog
 from raylm.ui.views.job_states import combine_states, name_job_state
@@ -55,7 +56,7 @@ def create_router(config: UiConfig) -> APIRouter:
             except (RaylmError, OSError) as error:
                 problems.append(str(error))
         runs.sort(key=lambda named: named[1].date, reverse=True)
-        jobs = {job.record.run_name: job for job in list_jobs(config) if job.run.path.is_dir()}
+        jobs = {job.record.run_name: job for job in list_jobs(config) if _is_shown(job)}
         return render(
             "ui/views/runs.html.jinja",
             config=config,
@@ -71,6 +72,8 @@ def create_router(config: UiConfig) -> APIRouter:
     @router.get("/run")
     def show_run(name: str) -> str:
         job = find_job_of_run(config, name)
+        if job and not _is_shown(job):
+            job = None
         has_files = job is None or (job.run.path / MARKER).is_file()
         path = catalog.locate("run", name) if has_files else locate(catalog.folder, name)
         overview = read_overview(path, catalog.read_series(name) if has_files else {})
@@ -119,6 +122,12 @@ def create_router(config: UiConfig) -> APIRouter:
         return render(TEMPLATE, report=read_evaluation_report(catalog.locate("evaluation", name)))
 
     return router
+
+
+def _is_shown(job: FineTuneJob) -> bool:
+    with suppress(RunDirError):  # a run of another version of raylm, whose view reports this
+        return job.run.path.is_dir() and not job.is_superseded
+    return False
 
 
 def _limit(names: list[str]) -> list[str]:

@@ -75,3 +75,9 @@ def test_other_requests_are_unchanged(fields: dict[str, Any]) -> None:
 def test_a_body_that_is_not_an_object_is_refused(body: bytes) -> None:
     with pytest.raises(ServingError, match=r"^the request: "):
         parse_body(ForwardedChatRequest, body)
+
+
+def test_a_body_with_very_many_values_is_refused_before_each_gets_an_error() -> None:
+    assert parse_body(ForwardedChatRequest, json.dumps({"model": "m", "messages": HELLO * 2000}).encode())
+    with pytest.raises(ServingError, match="has more than 20,000 values"):
+        parse_body(ForwardedChatRequest, json.dumps({"model": "m", "messages": [{}] * 20_001}).encode())

@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse
 from fastapi.testclient import TestClient
 
-from raylm.config.ui import UiConfig
+from raylm.config.ui import UiConfig, load_ui_config
 from raylm.errors import RaylmError
 from raylm.ui.app import create_app
 from tests.ports import free_port
@@ -97,12 +97,12 @@ def test_a_disconnect_aborts_the_request(app: FastAPI, first: ScriptedServer) ->
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"servers": "127.0.0.1:8000"}, "is not the URL of a server. Write it as http://HOST:PORT"),
-        ({"servers": "http://me:s3cret@host"}, "http://REMOVED@host is not the URL of a server"),
+        ({"servers": "127.0.0.1:8000"}, "is not the URL of a server. Write it as http://127.0.0.1:8000"),
+        ({"servers": "http://me:s3cret@host"}, "^(?!.*s3cret).*is not the URL of a server"),
         ({"servers": "http://host", "server_key_files": ["none", "none"]}, "has another length than servers"),
         ({"servers": "http://host", "server_key_files": "/absent"}, "/absent: cannot be read"),
     ],
 )
 def test_wrong_settings_are_refused_at_the_start(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(RaylmError, match=message):
-        create_app(UiConfig(**settings))
+        create_app(load_ui_config(settings))

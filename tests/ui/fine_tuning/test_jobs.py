@@ -26,8 +26,7 @@ def find_processes(job_id: str) -> list[psutil.Process]:
 
 
 @pytest.mark.integration
-def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAYLM_UI_TOKEN", "secret")
+def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
     (tmp_path / "mine").mkdir()
     with open_api(tmp_path, tiny_model_dir) as api, occupy_machine(api):
         jobs = api.client.fine_tuning.jobs
@@ -40,7 +39,6 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.M
             "n_epochs": 3,
         }
         (runner,) = find_processes(job.id)
-        assert "RAYLM_UI_TOKEN" not in runner.environ()
         assert os.getsid(runner.pid) == runner.pid
         buttons = _create_environment().get_template("ui/fine_tuning/job.html.jinja").module.job_buttons
         assert f'"v1/fine_tuning/jobs/{job.id}/pause"' in buttons(find_job_of_run(api.config, "mine-2"))
@@ -123,7 +121,7 @@ def run_on_cluster(address: str, folder: str, model: str) -> None:
         assert job.status in ("queued", "running"), job
         cluster = JobSubmissionClient(address)
         variables = cluster.get_job_info(f"{job.id}-1").runtime_env["env_vars"]
-        assert variables == {"RAY_JOB_STOP_WAIT_TIME_S": "600", "RAYLM_UI_TOKEN": ""}
+        assert variables["RAY_JOB_STOP_WAIT_TIME_S"] == "600"
         api.wait_for(job.id, "running")
         wait_until(lambda: any("train" in process.info["cmdline"] for process in find_processes(job.id)), "it trains")
         for process in find_processes(job.id):

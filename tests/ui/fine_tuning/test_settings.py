@@ -1,6 +1,8 @@
 """From a request to settings, and requests and rows that must not start anything."""
 
+import asyncio
 import base64
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,7 @@ import openai
 import pytest
 from PIL import Image
 
+from raylm.serving.middleware.asgi import DISCONNECT, Message
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.fine_tuning.settings import CheckedJob, check_job
 from tests.ui.api import Api, make_chats, make_pairs, open_api
@@ -122,3 +125,27 @@ def test_rows_cannot_name_images_in_any_format(api: Api, tmp_path: Path) -> None
     checked = check(api, [spell(inline)[0][0]], model=model)
     assert checked.rows.report.used == 1
     assert checked.settings["data.allow_image_paths"] is False  # so the run enforces the rule too
+
+
+def test_columns_cannot_multiply_the_rows_or_the_errors(api: Api) -> None:
+    file_id = api.upload([{"a": "text"}])
+    assert "names a column twice" in refuse(api, file_id, columns={"text": ["a", "a"]})
+    assert len(refuse(api, file_id, columns={"text": [1] * 100})) < 1000
+    wide = api.upload([{f"c{number}": "text" for number in range(101)}])
+    assert "has 101 columns" in api.http.get(f"/views/new/rows?file={wide}").text
+
+
+def test_a_client_that_has_given_up_gets_no_job(api: Api) -> None:
+    body = json.dumps({"model": api.config.models[0], "training_file": api.upload(make_chats(10))}).encode()
+    messages = [{"type": "http.request", "body": body}]
+    responses = []
+
+    async def receive() -> Message:
+        return messages.pop() if messages else DISCONNECT
+
+    async def send(message: Message) -> None:
+        responses.append(message)
+
+    scope = {"type": "http", "method": "POST", "path": "/v1/fine_tuning/jobs", "query_string": b""}
+    asyncio.run(api.http.app({**scope, "headers": [(b"content-type", b"application/json")]}, receive, send))
+    assert responses[0]["status"] == 499  # the fixture checks that there is no job

@@ -202,7 +202,7 @@ def test_a_file_may_have_the_size_of_the_limit() -> None:
         ("/v1/files", {**BEARER, "content-length": "10"}, 413, 21),
         ("/v1/files", {**BEARER, "content-length": str(2**30)}, 413, 0),
         ("/v1/files", {"content-length": str(2**30)}, 401, 0),
-        ("/jobs", BEARER, 413, 16),
+        ("/jobs", BEARER, 413, 1),
     ],
 )
 def test_an_endless_body_is_read_only_up_to_its_limit(

@@ -141,7 +141,8 @@ def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path,
         linked.unlink(missing_ok=True)
         linked.symlink_to(outside / "metrics.jsonl")
     names = ["../runs-private", str(outside), "link", "metrics.jsonl", "sample-completions.jsonl", "data.json"]
-    for name in [*names, "a\0b", "x" * 5000, "missing"]:
+    write_run(folder / ".raylm-ui/files/upload", [1])
+    for name in [*names, ".raylm-ui/files/upload", "a\0b", "x" * 5000, "missing"]:
         response = client.get(f"/views/{view}", params={"name": name, "run": name, "step": 1})
         assert response.status_code == 404, name
     assert "4711" not in client.get("/views/runs").text

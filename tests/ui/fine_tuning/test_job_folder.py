@@ -1,0 +1,81 @@
+"""How a job has ended, and what its page shows, from its files."""
+
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.attempts import Attempt, append_attempt
+from raylm.runs.metrics import EventsWriter
+from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
+from raylm.ui.fine_tuning.request import JobRequest
+from raylm.utils.locks import lock_file
+from tests.pages.parsing import Page
+from tests.ui.api import open_api
+from tests.ui.folders import write_run
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> JobFolder:
+    """A queued job of the run `mine`."""
+    job = JobFolder(tmp_path / ".raylm-ui/jobs/ftjob-0000000000000000")
+    job.path.mkdir(parents=True)
+    request = JobRequest(model="org/base", training_file="none")
+    record = JobRecord(id=job.path.name, created_at=0, run_name="mine", request=request, rows_per_step=1)
+    (job.path / RECORD_FILE).write_text(record.model_dump_json())
+    job.append("queued")
+    return job
+
+
+@pytest.mark.parametrize(
+    ("is_stopping", "exit_code", "log", "state", "error"),
+    [
+        (True, 0, "", "paused", ""),
+        (False, 0, "", "paused", ""),
+        (True, 128 + signal.SIGTERM, "terminated", "paused", ""),
+        (False, 128 + signal.SIGTERM, "terminated: the local Ray has ended.", "failed", "the local Ray has ended"),
+        (True, 2, "error: checkpoints: No space left on device.", "failed", "No space left"),
+        (False, -signal.SIGKILL, "", "failed", "was killed"),
+    ],
+)
+def test_only_a_clean_stop_is_a_pause(
+    job: JobFolder, is_stopping: bool, exit_code: int, log: str, state: str, error: str
+) -> None:
+    job.append("running")
+    if is_stopping:
+        job.append("stopping")
+    job.locate_log(1).write_text(log)
+    outcome, message = job.find_outcome(exit_code)
+    assert (outcome, bool(message)) == (state, bool(error))
+    assert error in message
+
+
+def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Path) -> None:
+    run = write_run(tmp_path / "mine", [1])
+    time.sleep(0.002)  # events have milliseconds
+    job.append("running")
+    job.locate_log(1).write_text("error: mine: contains another run.")
+    assert job.find_outcome(2) == ("failed", "mine: contains another run.")
+    EventsWriter(run).write("done")
+    assert job.find_outcome(None) == ("succeeded", "")
+
+
+def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: JobFolder, tmp_path: Path) -> None:
+    with open_api(tmp_path) as api:
+
+        def read_states() -> tuple[str, list[str]]:
+            """Returns the state in the list, and the first words of the run's page."""
+            listed = Page(api.http.get("/views/runs").text).tables[0][1][2]
+            return listed, Page(api.http.get("/views/run?name=mine").text).text.split()[1:3]
+
+        (tmp_path / "mine").mkdir()
+        with lock_file(job.lock):
+            assert read_states() == ("queued", ["queued", "Stop"])
+        (tmp_path / "mine").rmdir()
+        run = write_run(tmp_path / "mine", [1], last_phase="stopped")
+        job.append("paused")
+        assert read_states() == ("stopped", ["stopped", "Resume"])
+        append_attempt(run, Attempt(1, 1, 100, {}, {}, time=time.time() + 1))
+        EventsWriter(run).write("done")
+        assert read_states() == ("done", ["done", "step1"])
