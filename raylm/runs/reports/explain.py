@@ -130,10 +130,10 @@ def _explain_rows(
         copies = [outlier.copies for outlier in outliers]
     spans_by_row = _read_spans(config, paths, chosen["row"])
     explained = []
-    for record, name, number in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False):
+    for record, name, num_copies in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False):
         spans = spans_by_row.get(record["row"].tobytes(), [_CHANGED])
         loss = float(record["loss"])
-        explained.append(ExplainedRow(int(record["step"]), name, loss, format_spans(spans), number, spans=spans))
+        explained.append(ExplainedRow(int(record["step"]), name, loss, format_spans(spans), num_copies, spans=spans))
     return explained
 
 
