@@ -116,7 +116,12 @@ def test_the_openai_client_trains_and_asks_a_model_on_a_cluster(served_model_dir
             options = {"columns": {"prompt": "customer_message", "response": "agent_reply"}, "learning_rate": 0.01}
             jobs = client.fine_tuning.jobs
             job = jobs.create(model=str(served_model_dir), training_file=file.id, extra_body=options)
-            wait_until(lambda: jobs.retrieve(job.id).status not in ("queued", "running"), "the job has ended")
+            wait_until(
+                lambda: jobs.retrieve(job.id).status not in ("queued", "running"),
+                "the job has ended",
+                timeout_s=900,
+                interval_s=1,
+            )
             job = jobs.retrieve(job.id)
             assert (job.status, job.error) == ("succeeded", None)
 

@@ -1,5 +1,6 @@
 import gzip
 import json
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -200,3 +201,14 @@ def test_places() -> None:
     assert format_position("a.json", 2, 7) == "a.json: instance 2 (line 7)"
     assert format_position("a.parquet", 2, 0) == "a.parquet: row 2"
     assert format_position("a.json", -1, 0) == "a.json"
+
+
+def test_a_long_string_needs_no_more_memory_than_a_few_copies(tmp_path: Path) -> None:
+    tracemalloc.start()
+    try:
+        (row,) = _read(tmp_path, json.dumps({"text": "x" * 2**20}), "long.json")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(row.text) > 2**20
+    assert peak_bytes < 40 * 2**20

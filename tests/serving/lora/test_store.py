@@ -14,7 +14,7 @@ from raylm.errors import ModelError
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
-from tests.serving.lora.support import edit_config, only_pickle, pool_of
+from tests.serving.lora.support import build_adapter, edit_config, only_pickle, pool_of
 
 HOSTILE = [
     "..",
@@ -122,6 +122,17 @@ def test_runs_do_not_prevent_the_start_or_lower_the_rank(
             resolved = resolve_adapters(ServeArgs(model=str(model), adapters=str(tmp_path)))
         # A replica would not start if an accepted adapter is of another model with the same shapes.
         assert (resolved.settings, resolved.accepted, caplog.text) == ({"max_lora_rank": 64}, {}, "")
+
+
+def test_runs_that_fit_are_served_next_to_a_foreign_adapter(
+    two_versions: Path, served_model_dir: Path, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    build_adapter(tmp_path / "foreign", tiny_model_dir, seed=1)
+    args = ServeArgs(model=str(served_model_dir), adapters=str(tmp_path))
+    with pytest.raises(ModelError, match="none of them fits"):
+        resolve_adapters(args)
+    shutil.copytree(two_versions / "v1", tmp_path / "run" / "adapter")
+    assert resolve_adapters(args).accepted == {}
 
 
 def test_a_single_adapter_may_be_links(two_versions: Path, tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import openai
 import pytest
 
+from raylm.ui.fine_tuning.uploads import UploadStore
 from tests.ui.api import open_api
 
 
@@ -66,3 +67,9 @@ def test_ids_and_links_do_not_lead_out_of_the_folder(tmp_path: Path) -> None:
         stored.symlink_to(secret)
         assert api.http.get(f"/v1/files/{file_id}/content").status_code == 404
         assert api.http.get(f"/views/new/rows?file={file_id}").status_code == 404
+
+
+def test_a_name_that_is_not_unicode_leaves_a_file_that_can_be_listed(tmp_path: Path) -> None:
+    store = UploadStore(tmp_path)
+    store.add("a\ud800.csv", io.BytesIO(b"a,b\n"), max_mib=1)
+    assert [upload.filename for upload in store.read_all()] == ["a?.csv"]
