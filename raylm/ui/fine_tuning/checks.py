@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylm.training.resolve import ResolvedRun
 
 _NUM_PREVIEW_ROWS = 3
-_IMPORT_LOCK = threading.Lock()
+IMPORT_LOCK = threading.Lock()
 """transformers imports its modules on first use, which fails if two threads do it at the same time."""
 
 
@@ -41,7 +41,7 @@ def check_rows(config: TrainConfig) -> CheckedRows:
 @lru_cache(maxsize=16)
 def _check_cached(config_json: str) -> CheckedRows:
     config = TrainConfig.model_validate_json(config_json)
-    with _IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
+    with IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
         from raylm.data.preview import preview_rows
         from raylm.training.checks import check_planned_run
 

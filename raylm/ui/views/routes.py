@@ -21,6 +21,7 @@ from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
+from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog
@@ -101,7 +102,8 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.get("/step")
     def show_step(name: str, step: int) -> str:
-        rows = explain_run(catalog.locate("run", name), step=step, count=MAX_SHOWN_ROWS + 1)
+        with IMPORT_LOCK:
+            rows = explain_run(catalog.locate("run", name), step=step, count=MAX_SHOWN_ROWS + 1)
         return render("ui/views/step.html.jinja", rows=rows[:MAX_SHOWN_ROWS], has_more=len(rows) > MAX_SHOWN_ROWS)
 
     @router.get("/compare")
