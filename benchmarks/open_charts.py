@@ -1,7 +1,8 @@
 """Measures the seconds until Chromium shows all charts of a run with 100,000 steps.
 
 The peer is Plotly's own page with every point of the same six charts. Each round has a new browser and a new
-`raylm ui`, so nothing is cached. The results are medians. Needs Chromium (CONTRIBUTING.md).
+`raylm ui`, so nothing is cached. The page loads Plotly once, so a click in its list of runs is faster than a
+first visit. The results are medians. Needs Chromium (CONTRIBUTING.md).
 
     python benchmarks/open_charts.py
 """
@@ -12,9 +13,11 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
+from playwright.sync_api import Page
 from plotly.subplots import make_subplots
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -53,33 +56,51 @@ def write_all_points(run: Path) -> Path:
     return run.parent / "all-points.html"
 
 
-def measure_opening_s(url: str, token: str = "") -> float:
-    """Returns the seconds from the request until all lines are painted."""
+def measure_visit_s(url: str, token: str = "") -> float:
+    """Returns the seconds from the first request of a new browser until all lines are painted."""
     with open_page() as page:
-        if token:  # as after an earlier visit
+        if token:
             page.add_init_script(f"localStorage.setItem('raylm.token:/', '{token}')")
         started = time.perf_counter()
         page.goto(url, wait_until="commit")
-        page.wait_for_function(f"() => document.querySelectorAll('.scatterlayer:has(path)').length >= {len(CHARTED)}")
-        page.evaluate("() => new Promise(done => requestAnimationFrame(() => setTimeout(done)))")
+        wait_for_charts(page)
         return time.perf_counter() - started
+
+
+def measure_click_s(login_url: str) -> float:
+    """Returns the seconds from a click in the list of runs until all lines are painted."""
+    with open_page() as page:
+        page.goto(login_url)
+        page.wait_for_function("() => window.Plotly && document.querySelector('#runs a')")
+        started = time.perf_counter()
+        page.get_by_role("link", name="long").click()
+        wait_for_charts(page)
+        return time.perf_counter() - started
+
+
+def wait_for_charts(page: Page) -> None:
+    """Waits until all lines are painted."""
+    page.wait_for_function(f"() => document.querySelectorAll('.scatterlayer:has(path)').length >= {len(CHARTED)}")
+    page.evaluate("() => new Promise(done => requestAnimationFrame(() => setTimeout(done)))")
 
 
 def main() -> None:
     """Prints one JSON object."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=100_000)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    rounds: dict[str, list[float]] = {"Plotly, all points": [], "raylm ui": [], "report.html": []}
+    rounds: dict[str, list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:
         run = write_long_run(Path(folder), options.steps)
         files = {"Plotly, all points": write_all_points(run), "report.html": write_run_report(run)}
         for _ in range(options.rounds):
             for name, file in files.items():
-                rounds[name].append(measure_opening_s(file.as_uri()))
+                rounds[name].append(measure_visit_s(file.as_uri()))
             with raylm.serve_ui(folder, {"port": free_port()}) as ui:
-                rounds["raylm ui"].append(measure_opening_s(f"{ui.url}/#/run?name=long", ui.token))
+                rounds["raylm ui, first visit"].append(measure_visit_s(f"{ui.url}/#/run?name=long", ui.token))
+            with raylm.serve_ui(folder, {"port": free_port()}) as ui:
+                rounds["raylm ui, click in the list"].append(measure_click_s(ui.login_url))
     peer_s = statistics.median(rounds["Plotly, all points"])
     result = {
         name: {

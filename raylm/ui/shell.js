@@ -101,3 +101,5 @@ login.addEventListener("submit", event => {
 credentials.token = localStorage.getItem(TOKEN_KEY) ?? ""
 addEventListener("hashchange", navigate)
 navigate()
+// Plotly takes longer to start than the charts of any run to draw, so it loads before it is needed. A chart reports a failure.
+loadPlotly().catch(() => {})
