@@ -28,6 +28,7 @@ QUESTIONS = [
 
 
 def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> LoglikelihoodScorer:
+    settings.setdefault("precision", "fp32")  # as in the reference; `auto` is bf16 on CPUs with AMX
     scorer = LoglikelihoodScorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
     scorer.load(str(folder), needs_chat)
     return scorer

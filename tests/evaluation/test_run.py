@@ -106,7 +106,7 @@ def test_the_loss_of_a_dataset_is_that_of_training(tiny_model_dir: Path, tmp_pat
     for num_replicas in (1, 2):
         result = raylm.evaluate(
             {"model": str(tiny_model_dir), "data": str(data), "num_replicas": num_replicas},
-            {"output": str(tmp_path / str(num_replicas))},
+            {"output": str(tmp_path / str(num_replicas)), "precision": "fp32"},
         )
         nll, perplexity = (one.scores["tiny-llama"].value for one in result.results)
         assert nll == pytest.approx(trained["eval/loss"], rel=1e-6)

@@ -119,7 +119,7 @@ def test_ranks_without_images_take_part(
 def test_an_evaluation_has_the_loss_of_training(vision_model_dir: Path, tmp_path: Path) -> None:
     rows = PictureRows(vision_model_dir, tmp_path)
     config = {"model": str(vision_model_dir), "data": str(tmp_path / "questions-0.jsonl")}
-    result = raylm.evaluate(config, {"output": str(tmp_path / "evaluation")})
+    result = raylm.evaluate(config, {"output": str(tmp_path / "evaluation"), "precision": "fp32"})
     nll, _ = (one.scores["model"].value for one in result.results)
     batch = rows.batch(range(len(rows.ids)))
     with torch.no_grad():

@@ -37,7 +37,7 @@ def test_the_accuracy_before_the_first_step_is_that_of_the_model(
     accuracies = {line["step"]: line["eval/mine/accuracy"] for line in lines if "eval/mine/accuracy" in line}
     assert list(accuracies) == [0, 2, 3]
     config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals")}
-    (alone,) = raylm.evaluate(config).results
+    (alone,) = raylm.evaluate(config, {"precision": "fp32"}).results
     assert accuracies[0] == alone.scores["tiny-llama"].value
 
 
