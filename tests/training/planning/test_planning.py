@@ -247,6 +247,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert make_plan(*options, f"data.cache={tmp_path / 'cache'}").data_source == "tokenized"
 
 
+@pytest.mark.slow
 def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [
         {"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}
