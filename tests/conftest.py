@@ -42,8 +42,10 @@ os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
 
 def pytest_configure() -> None:
-    """Tests use no model hub, unless a slow one removes this variable. Benchmarks, which import this file, do."""
-    os.environ.setdefault("HF_HUB_OFFLINE", "1")
+    """Sets the variables that do not apply to benchmarks, which import this file."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # a slow test that needs the hub removes it
+    # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
+    os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
