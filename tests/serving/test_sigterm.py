@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -44,6 +45,12 @@ with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_
 """
 
 
+def terminate_all(processes: Sequence[psutil.Process]) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):  # it has ended with its parent
+            process.terminate()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("sender", ["systemd", "shell"])
 def test_a_server_whose_ray_is_terminated_too_ends_soon_and_leaves_nothing(tmp_path: Path, sender: str) -> None:
@@ -55,8 +62,7 @@ def test_a_server_whose_ray_is_terminated_too_ends_soon_and_leaves_nothing(tmp_p
             if sender == "shell":
                 os.killpg(server.pid, signal.SIGTERM)
                 return
-            for process in (psutil.Process(server.pid), *processes):
-                process.terminate()
+            terminate_all([psutil.Process(server.pid), *processes])
 
         check_end(server, terminate)
 
@@ -65,16 +71,18 @@ WITHOUT_SERVE = """
 import subprocess
 import sys
 import time
-from raylm.utils.cluster import connect_to_ray
+from raylm.utils.cluster import connect_to_ray, has_died
 from raylm.serving.processes import clean_up_processes
 
 with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=1) as ray:
+    address = ray.get_runtime_context().gcs_address
     children.temporary_folder = sys.argv[1]
-    print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
     try:
+        print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
         time.sleep(999)
     finally:
-        time.sleep(2)  # until Ray has ended: a request that it is answering then would abort this process at once
+        while not has_died(address):  # a request that Ray is answering when it ends would abort this process at once
+            time.sleep(0.1)
         ray.nodes()  # waits for a Ray that has ended, and would abort this process later
 """
 
@@ -87,8 +95,7 @@ def test_a_process_whose_ray_is_terminated_too_ends_and_leaves_nothing(tmp_path:
         assert process.stdout is not None
         other = psutil.Process(int(process.stdout.readline()))
         started = psutil.Process(process.pid).children(recursive=True)
-        for each in (psutil.Process(process.pid), *(each for each in started if each != other)):
-            each.terminate()
+        terminate_all([psutil.Process(process.pid), *(each for each in started if each != other)])
         assert process.wait(timeout=120) == 128 + signal.SIGTERM
     assert other in started
     assert list(filter(is_running, started)) == []
