@@ -122,6 +122,7 @@ def constant(completions):
 """
 
 
+@pytest.mark.slow
 def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray_cluster: Any, tmp_path: Path) -> None:
     """Neither if all calls fail, nor if some do. The second function must not hide it."""
     functions = tmp_path / "score.py"

@@ -96,6 +96,7 @@ def test_other_runs_have_finite_gradients(model: Path, tmp_path: Path, setting: 
     assert curve.all()
 
 
+@pytest.mark.slow
 def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config(model, tmp_path, *QLORA, "training.check_gradients=true")
     with record_messages() as messages:

@@ -57,6 +57,7 @@ class KillFeeder(Callback):
             feeder.kill()
 
 
+@pytest.mark.slow
 def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_continues(
     ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -43,7 +43,8 @@ def random_states() -> list[Any]:
     return [random.getstate()[1][:4], np.random.get_state()[1][:4].tolist(), torch.initial_seed()]
 
 
-@pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
     tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture, num_workers: int
 ) -> None:

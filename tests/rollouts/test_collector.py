@@ -118,10 +118,12 @@ def test_a_function_can_use_signals_and_global_variables(functions: Path, monkey
     assert sorted(score(f"{functions}:limited", *"abcd")) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_calls_that_wait_run_in_parallel(functions: Path) -> None:
     assert score(f"{functions}:meet", "guest-1", "guest-2") == [1, 1]
 
 
+@pytest.mark.slow
 def test_a_failed_call_costs_only_its_rollouts(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The second source scores all rollouts, which must not hide the failures of the first."""
     rewards = CombinedRewards(RolloutConfig(rewards=[f"{functions}:faulty", f"{functions}:thinks"], reward_timeout_s=2))
@@ -156,6 +158,7 @@ def rate(completions):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed its process while it was")],
@@ -174,6 +177,7 @@ def test_a_source_that_cannot_be_loaded_is_tried_once_per_generation_batch(
         assert [rating.score.reward for (rating,) in rewards.score(groups)] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_further_process_that_cannot_be_loaded_costs_no_rollouts(tmp_path: Path) -> None:
     (tmp_path / "unloadable.py").write_text(UNLOADABLE)
     (tmp_path / "fault").write_text("second")
@@ -262,6 +266,7 @@ def test_rollouts_are_kept_if_the_rewards_fail(tiny_model_dir: Path, functions: 
     assert [path.name for path in (tmp_path / "run/rollouts").iterdir()] == ["batch-000000.feather"]
 
 
+@pytest.mark.slow
 def test_a_longer_run_adds_the_missing_steps_to_a_generation_batch(
     tiny_model_dir: Path, functions: Path, tmp_path: Path
 ) -> None:
@@ -367,6 +372,7 @@ def test_without_a_limit_a_run_ends_although_no_rollout_has_a_reward(
     assert feather.read_table(tmp_path / "run/rollouts/batch-000001.feather")["status"].to_pylist() == [status] * 4
 
 
+@pytest.mark.slow
 def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     tiny_model_dir: Path, functions: Path, tmp_path: Path
 ) -> None:
@@ -381,6 +387,7 @@ def test_a_run_that_an_evaluation_has_stopped_can_be_finished(
     assert read_meta(tmp_path / "run/checkpoints/step-00000002").score == -2
 
 
+@pytest.mark.slow
 def test_a_second_source_does_not_hide_a_broken_one(tiny_model_dir: Path, functions: Path, tmp_path: Path) -> None:
     """After the repair, the same rollouts are scored again. A judge without an opinion is not broken."""
     sources = f"rollout.rewards=['{functions}:judge', '{functions}:by_tokens']"
@@ -436,6 +443,7 @@ def test_a_conversation_without_a_completion_says_why(tokenizer: Any) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_lost_engine_is_replaced(
     tiny_model_dir: Path,
     functions: Path,

@@ -229,6 +229,7 @@ def test_haproxy_is_chosen_if_it_can_reach_the_replicas(proxy: str, host: str, n
     assert choose_proxy(config, num_nodes=num_nodes) == expected
 
 
+@pytest.mark.slow
 def test_a_proxy_that_starts_too_late_is_named(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     import ray.serve._private.api as api
 

@@ -92,8 +92,12 @@ class Layout:
     names: tuple[str, ...]
 
 
-EVERY_COMMIT = (Layout("gateway", ("plain", "int8", "int4", "images", "embeddings")), Layout("direct", ("adapter",)))
-SLOW = (Layout("gateway", ("adapter",)), *(Layout("direct", (name,)) for name in MODELS if name != "adapter"))
+EVERY_COMMIT = (Layout("gateway", ("int8", "images")), Layout("direct", ("adapter",)))
+SLOW = (
+    Layout("gateway", ("plain", "int4", "embeddings")),
+    Layout("gateway", ("adapter",)),
+    *(Layout("direct", (name,)) for name in MODELS if name != "adapter"),
+)
 
 
 def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **settings: Any) -> None:

@@ -139,6 +139,7 @@ def test_a_disconnect_before_a_complete_response_ends_the_request(
         assert (line["prompt_tokens"], line["completion_tokens"]) == (3, 1)
 
 
+@pytest.mark.slow
 def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path) -> None:
     """There is no restart loop. Replaces the gateway, so it is the last test of the module."""
     started = tmp_path / "started"

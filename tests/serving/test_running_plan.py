@@ -91,6 +91,7 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
 
+@pytest.mark.slow
 def test_after_a_failed_upgrade_the_serving_replicas_count(url: str, served_model_dir: Path, key_file: str) -> None:
     class Keyed:
         """A replica without an engine, which starts only with a key."""
@@ -111,6 +112,7 @@ def test_after_a_failed_upgrade_the_serving_replicas_count(url: str, served_mode
             plan_deployment(open_server)
 
 
+@pytest.mark.slow
 def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, served_model_dir: Path) -> None:
     """No engine gets its CPUs. The version and the environment are those that `serve deploy` could have set."""
     config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)

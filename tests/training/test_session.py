@@ -173,6 +173,7 @@ def test_a_failed_step_changes_neither_weights_nor_learning_rate(session: Sessio
     assert read_metrics(session._run.path)[-1]["train/learning_rate"] == pytest.approx(1e-2)
 
 
+@pytest.mark.slow
 def test_the_sampler_has_the_weights_of_the_trainer(session: Session) -> None:
     """Also after a step. The first call starts the engine."""
     for _ in range(2):
@@ -223,7 +224,8 @@ def two_steps(session: Session) -> list[float]:
     return found
 
 
-@pytest.mark.parametrize("strategy", ["ddp", pytest.param("fsdp", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_two_ranks_give_the_numbers_of_one(model: Path, tmp_path: Path, strategy: str, ray_cluster: Any) -> None:
     """A lost worker then ends the session with an error that names the last saved state."""
     with open_session(model, tmp_path / "one") as session:

@@ -47,8 +47,8 @@ print(before, allowed())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not torch.cpu._is_amx_tile_supported(), reason="the CPU has no AMX")
-@pytest.mark.integration
 def test_a_process_that_imports_the_patches_may_use_amx() -> None:
     done = subprocess.run([sys.executable, "-c", AMX], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]

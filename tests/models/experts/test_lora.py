@@ -191,7 +191,7 @@ def test_refusals(form: str, settings: list[str], message: str, published: Publi
         check(*settings)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_run_exports_and_merges_its_experts_and_its_adapter_continues(
     published: Published, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

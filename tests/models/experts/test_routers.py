@@ -157,7 +157,7 @@ def test_the_check_of_gradients_has_a_result_although_rounding_chooses_the_exper
     assert message.startswith(AGREE)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_check_of_gradients_finds_faults(fault: str, undecided_model: Path, tmp_path: Path) -> None:
     with plant_fault(fault, "segments"):

@@ -249,6 +249,7 @@ def test_the_network_interface_is_that_of_rays_address(monkeypatch: pytest.Monke
     assert os.environ["NCCL_SOCKET_IFNAME"] == "ib0"
 
 
+@pytest.mark.slow
 def test_workers_that_cannot_connect_are_named(ray_cluster: Any) -> None:
     """Otherwise, they would wait for each other for half an hour."""
     address = open_port()
