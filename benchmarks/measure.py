@@ -47,6 +47,7 @@ RUNS = {
     "resume": "--steps 1",
     "cluster": "",
     "tokenizing": "--rounds 1",
+    "near_duplicates": "--rounds 1",
     "data_pipeline": "",
     "vocabulary": "",
     "sweep_overhead": "--trials 6 --bare 1 --peer 2 --only overhead",

@@ -1,5 +1,6 @@
 """The commands data preview, stats, convert, prepare, delete and templates."""
 
+import contextlib
 import dataclasses
 import json
 import shlex
@@ -30,7 +31,7 @@ def add(commands: Commands) -> None:
     preview.add_argument("config", help=_CONFIG_HELP)
     preview.add_argument("--rows", type=int, default=3, help="number of rows (default 3)")
     add_overrides(preview)
-    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and duplicates")
+    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and near duplicates")
     stats.add_argument("config", help=_CONFIG_HELP)
     add_overrides(stats)
     convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
@@ -103,9 +104,20 @@ def _print_rows(rows: "list[PreviewRow]") -> None:
 
 def _show_stats(options: Namespace) -> None:
     from raylm.data.stats import compute_data_stats, format_data_stats
+    from raylm.evaluation.training_rows import read_task_rows
 
     config = _load_config(options, "stats")
-    stats = compute_data_stats(config.data, _locate_tokenizer(config), checks_columns=not config.objective.is_online)
+    source = _locate_tokenizer(config)
+    with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints
+        tasks = read_task_rows(config.evaluation) if config.evaluation else {}
+    stats = compute_data_stats(
+        config.data,
+        source,
+        is_online=config.objective.is_online,
+        tasks=tasks,
+        seed=config.run.seed,
+        address=config.cluster.address,
+    )
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 

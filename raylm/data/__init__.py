@@ -2,5 +2,5 @@
 
 A row passes through the subpackages in this order: sources (read), formats (parse), templates (render), tokenization,
 batching. schema.py has the types that they share, and prompts.py converts rows to prompts for inference and online RL.
-The other modules implement `raylm data` and the data estimate of `raylm plan`.
+duplicates finds near duplicates. The other modules implement `raylm data` and the data estimate of `raylm plan`.
 """

@@ -1,7 +1,8 @@
 """Statistics of a dataset as training would use it: tokens, padding, the longest rows, and duplicates."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,9 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.batching.packing import plan_epoch
+from raylm.data.duplicates.search import DuplicateExample, NearDuplicates, describe_count
+from raylm.data.duplicates.stats import TRAIN, count_near_duplicates
+from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import count_unused_records, list_files
@@ -22,7 +26,15 @@ _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
 
 
-def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_columns: bool = True) -> dict[str, Any]:
+def compute_data_stats(
+    config: DataConfig,
+    source: TokenizerSource,
+    *,
+    is_online: bool = False,
+    tasks: Mapping[str, Sequence[ComparedRow]] | None = None,
+    seed: int = 0,
+    address: str | None = None,
+) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
     statistics.
 
@@ -31,19 +43,24 @@ def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_co
     longest: (position, tokens).
     duplicates: number of rows with the tokens of an earlier row.
     duplicate_examples: (position, position of the first).
+    near_duplicates: for data.train, each set of evaluation rows and each task: the number of `rows`, the `count` of
+    near duplicates, `examples`, and the `problem` if they were not checked.
     rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
     unused_records: number of recorded completions without a row, by reason, if there are any.
 
-    Raises DataError and ModelError. checks_columns: whether unused content is an error, as in training.
+    is_online: whether the rows are prompts of online training, whose rewards may use other columns.
+    tasks: name -> the questions that are searched for in the training rows.
+    seed, address: `run.seed` and `cluster.address`. Near duplicates of large data are searched with Ray Data.
+    Raises DataError, ModelError and ClusterError.
     """
     files = list_files(config.train)
     row_tokenizer = build_row_tokenizer(files, config, source)
     heads = [
         row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)
-        for raw in read_files(range(len(files)), files, config, seed=0)
+        for raw in read_files(range(len(files)), files, config, seed=seed)
     ]
     table, report = make_table(heads, files, config.train)
-    if checks_columns:
+    if not is_online:
         report.check_unused_content()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
@@ -59,6 +76,10 @@ def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_co
     counts["longest"] = [
         (format_position(files[row["file"]].path, row["index"], row["line"]), row["length"]) for row in longest
     ]
+    if report.used or is_online:
+        used = None if is_online else table
+        near_duplicates = count_near_duplicates(files, config, used, tasks or {}, seed=seed, address=address)
+        counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
     if not report.used:
         return counts
 
@@ -84,6 +105,15 @@ def compute_data_stats(config: DataConfig, source: TokenizerSource, *, checks_co
             (locate(row_starts[row]), locate(row_starts[first_occurrences[digest_indices[row]]]))
             for row in duplicates[:_NUM_EXAMPLES]
         ],
+    }
+
+
+def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
+    return {
+        "rows": duplicates.num_rows,
+        "count": None if duplicates.problem else len(duplicates.ids),
+        "examples": [asdict(example) for example in duplicates.examples],
+        "problem": duplicates.problem,
     }
 
 
@@ -120,6 +150,10 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
             for row in rows:
                 cells = row.values() if isinstance(row, dict) else row
                 lines.append("  " + "  ".join(map(str, cells)))
+    for name, summary in stats.get("near_duplicates", {}).items():
+        original = "an earlier row" if name == TRAIN else "a training row"
+        lines += ["", f"{name}: {describe_count(summary['count'], summary['rows'], original, summary['problem'])}"]
+        lines += [line for example in summary["examples"] for line in DuplicateExample(**example).format_lines()]
     if problems := stats["rejected_examples"]:
         lines += ["", "unused rows (and the first with each problem)"]
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]

@@ -1,12 +1,14 @@
 """The page of an evaluation: report.html, and report.json, from which `raylm ui` shows the same."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
+from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import Results, TaskResult, build_results_table, collect_answers, find_unused, format_notes
 from raylm.pages.render import render, write_report
 from raylm.utils.files import write_atomically
@@ -32,6 +34,7 @@ class EvaluationReport:
     table: see `build_results_table`.
     verdicts: one for each row of the table below the headings.
     answers: task -> its questions, the largest changes first.
+    near_duplicates: task -> some of its rows that nearly repeat a training row.
     """
 
     models: list[str]
@@ -39,19 +42,24 @@ class EvaluationReport:
     verdicts: list[str]
     notes: list[str]
     answers: dict[str, list[ShownAnswers]]
+    near_duplicates: dict[str, list[DuplicateExample]] = field(default_factory=dict)
 
 
 _JSON = TypeAdapter(EvaluationReport)
 
 
-def write_evaluation_report(folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results]) -> Path:
+def write_evaluation_report(
+    folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
+) -> Path:
     """Writes report.json and report.html with the table and the answers. Returns the path of the page."""
+    results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
         models=list(models),
         table=build_results_table(results),
         verdicts=[result.verdict for result in results],
-        notes=format_notes(results, find_unused(models)),
+        notes=[*format_notes(results, find_unused(models)), *duplicates.format_notes()],
         answers={task: [_split_cells(cells) for cells in rows] for task, rows in collect_answers(models).items()},
+        near_duplicates=duplicates.examples,
     )
     write_atomically(folder / REPORT_DATA_FILE, _JSON.dump_json(report))
     return write_report(folder, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))

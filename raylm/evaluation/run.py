@@ -31,6 +31,7 @@ from raylm.data.sources.rows import check_first_rows
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.evaluation.api_client import is_server_url, strip_url_secrets
+from raylm.evaluation.duplicates import DuplicateReport, store_near_duplicates, summarize_without_duplicates
 from raylm.evaluation.generative import (
     REWARD_ERRORS,
     check_server_supports_task,
@@ -53,6 +54,7 @@ from raylm.evaluation.report import (
 )
 from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
+from raylm.evaluation.training_rows import convert_questions, convert_rows, find_run
 from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
@@ -94,6 +96,7 @@ class EvaluationResult(ReadableResult):
     completions: task -> completions or choices of the models side by side, the largest changes first.
     unused: task -> model -> rows without a result.
     check: whether the new model is not worse, as for `--fail-if worse`.
+    near_duplicates: the rows that nearly repeat a training row of a run, and the results without them.
 
     Example:
         result = raylm.evaluate({"model": "runs/mine", "data": "heldout.jsonl"})
@@ -106,6 +109,7 @@ class EvaluationResult(ReadableResult):
     completions: dict[str, list[dict[str, str]]]
     unused: Unused
     check: Check
+    near_duplicates: DuplicateReport
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":
@@ -121,9 +125,9 @@ class EvaluationResult(ReadableResult):
         return pd.DataFrame(rows)
 
     def __str__(self) -> str:
-        return "\n".join(
-            [format_results(self.results, self.unused), *format_answers(self.completions), f"report: {self.report}"]
-        )
+        table = format_results([*self.results, *self.near_duplicates.labeled_results], self.unused)
+        notes = self.near_duplicates.format_notes(with_examples=True)
+        return "\n".join([table, *notes, *format_answers(self.completions), f"report: {self.report}"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +206,9 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         likelihood_jobs = [pending for pending in pending_jobs if not pending.job.is_generative]
         if likelihood_jobs:
             _score_all(config, likelihood_jobs)
+        for name, path in names.items():
+            if not is_server_url(path) and (run := find_run(path)):
+                _search_run(config, run, folders[name], jobs)
     return compare_folders(folders, config.metrics, [job.name for job in jobs])
 
 
@@ -214,12 +221,12 @@ def compare_folders(
     """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     results = summarize_results(models, metrics)
-    report = write_evaluation_report(list(folders.values())[-1], results, models)
+    duplicates = summarize_without_duplicates(folders, models, results, metrics)
+    report = write_evaluation_report(list(folders.values())[-1], results, models, duplicates)
     paths = {name: str(folder) for name, folder in folders.items()}
     unused = find_unused(models)
-    return EvaluationResult(
-        results, paths, str(report), collect_answers(models), unused, check_results(results, unused)
-    )
+    check = duplicates.tighten(check_results(results, unused))
+    return EvaluationResult(results, paths, str(report), collect_answers(models), unused, check, duplicates)
 
 
 def derive_folder_name(model: str) -> str:
@@ -293,6 +300,16 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
         if names.count(name) > 1:
             raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")
     return jobs
+
+
+def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[_Job]) -> None:
+    """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
+    files = [file for job in jobs if job.task is None for file in job.files]
+    tasks = {
+        job.name: convert_questions(job.rows) if job.task else convert_rows(job.rows, files, config.role_map)
+        for job in jobs
+    }
+    store_near_duplicates(run, folder, tasks, config.cluster_address)
 
 
 def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[_Job]) -> None:

@@ -17,6 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.batching.split import HeldOutRows, select_held_out, write_held_out
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
+from raylm.data.sources.pieces import digest_pieces
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
@@ -111,7 +112,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     eval_table = window.take(held_out.find(window))
     logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
     if config.objective.spec.row_kind == SUPERVISED:
-        write_held_out(eval_table, folder)
+        write_held_out(eval_table, folder, digest_pieces(dataset.pieces))
     return _add_evaluation(config, data, eval_table, np.zeros(len(eval_table.lengths), np.int32))
 
 

@@ -123,13 +123,13 @@ for name in ("sft", "dpo", "kto", "grpo", "images"):
     CONFIGURATIONS[f"{name}_windows"] = replace(
         CONFIGURATIONS[name], train_only={**CONFIGURATIONS[name].train_only, **WINDOWS}
     )
-ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
+ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ("train", "resume", "replay", "explain", "session"),
-    ("sft", 2): ("train", "resume", "explain"),
+    ("sft", 2): ("train", "resume", "explain", "evaluate"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain"),
-    ("dpo_windows", 1): ("train", "resume", "explain"),
+    ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
     ("agent", 1): ("train", "replay", "explain", "session", "train_session_train"),
@@ -269,6 +269,18 @@ def check_explain(case: Case, folder: Path) -> None:
     assert raylm.explain(case.run)
 
 
+def check_evaluate(case: Case, folder: Path) -> None:
+    """The near duplicates are the rows of the run's steps, and in online training all prompts."""
+    case.finished()
+    data = case.data if case.configuration.rows == "images" else case.folder / "answers.jsonl"
+    result = raylm.evaluate({"model": str(case.run), "data": str(data), "output": str(folder), "sample_completions": 0})
+    duplicates = result.near_duplicates.rows[data.stem][case.run.name]
+    explained = [row for step in range(1, NUM_STEPS + 1) for row in raylm.explain(case.run, step=step, count=99)]
+    trained = sorted({int(row.row.rpartition(":")[2]) - 1 for row in explained})
+    assert (duplicates.problem, duplicates.num_rows) == ("", 12)
+    assert duplicates.ids == (list(range(12)) if case.configuration.rows == "prompts" else trained)
+
+
 def is_refused(case: Case, run_dir: Path, **training: Any) -> bool:
     """Checks that a session is refused if its row says so, without a change of the run directory."""
     if case.configuration.session_refusal:
@@ -324,7 +336,15 @@ CELLS = [
     for count in (1, 2)
     for entry in ENTRY_POINTS
 ]
-CHECKS = (check_train, check_resume, check_replay, check_explain, check_session, check_train_session_train)
+CHECKS = (
+    check_train,
+    check_resume,
+    check_replay,
+    check_explain,
+    check_evaluate,
+    check_session,
+    check_train_session_train,
+)
 
 
 @pytest.mark.timeout(600)

@@ -7,6 +7,7 @@ rows that have the same prompts.
 """
 
 import json
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from raylm.utils.files import write_atomically
 
 HELD_OUT = "held-out.jsonl"
 """File in the run directory with evaluation rows, for `raylm evaluate`."""
+ORIGIN = "origin"
+"""Key of a row of HELD_OUT with its HeldOutOrigin."""
 _MAX_ROWS = 1000
 _ENOUGH_ROWS = 10_000
 """Number of evaluation rows above which a window gives no more than its own part."""
@@ -35,6 +38,28 @@ class HeldOutRows:
         has_prompt = np.isin(table.prompts[first_sequences], self.keys)
         has_tokens = np.isin(table.digests[first_sequences], self.keys)
         return np.asarray((has_prompt | has_tokens)[table.rows])
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOutOrigin:
+    """Where the text of an evaluation row is stored.
+
+    data: the beginning of `digest_pieces` of all training data.
+    file, index: the index of its file, and its index in this file.
+    """
+
+    data: str
+    file: int
+    index: int
+
+    def __str__(self) -> str:
+        return f"{self.data}:{self.file}:{self.index}"
+
+    @classmethod
+    def parse(cls, value: object) -> "HeldOutOrigin | None":
+        """Returns the origin of its `str`, or None for any other value."""
+        match = re.fullmatch(r"([0-9a-f]{16}):(\d+):(\d+)", str(value))
+        return cls(match[1], int(match[2]), int(match[3])) if match else None
 
 
 def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> HeldOutRows:
@@ -61,14 +86,18 @@ def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: 
     return HeldOutRows(np.unique(keys[ranks <= np.partition(ranks, count - 1)[count - 1]]))
 
 
-def write_held_out(table: TokenTable, folder: Path) -> None:
-    """Writes at most 1,000 sequences to HELD_OUT, as tokens and labels, which `data` accepts."""
+def write_held_out(table: TokenTable, folder: Path, data_digest: str) -> None:
+    """Writes at most 1,000 sequences to HELD_OUT, as tokens and labels, which `data` accepts.
+
+    data_digest: `digest_pieces` of the training data.
+    """
     sequences = gather_sequences(
         table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), _MAX_ROWS)).astype(int)
     )
+    origins = (HeldOutOrigin(data_digest[:16], int(row["file"]), int(row["index"])) for row in sequences.rows)
     rows = (
-        {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
-        for ids, mask in zip(sequences.input_ids, sequences.loss_masks, strict=True)
+        {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist(), ORIGIN: str(origin)}
+        for ids, mask, origin in zip(sequences.input_ids, sequences.loss_masks, origins, strict=True)
     )
     file = folder / HELD_OUT
     text = "".join(json.dumps(row) + "\n" for row in rows)

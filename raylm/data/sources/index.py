@@ -78,7 +78,7 @@ class PieceSource:
     scratch: Path
 
     def list_pieces(self) -> list[DataPiece]:
-        """Returns the pieces of all files, in order. Needs Ray, unless `is_quick`. Raises DataError."""
+        """Returns the pieces of all files, in order. See `needs_ray`. Raises DataError."""
         groups = self._group_files()
         with ThreadPoolExecutor(READ_THREADS) as threads:
             plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
@@ -103,6 +103,10 @@ class PieceSource:
             if cost > 1:
                 return False
         return True
+
+    def needs_ray(self) -> bool:
+        """Returns whether `list_pieces` would start tasks of Ray Data."""
+        return _needs_ray([task for group in self._group_files() for task in self._plan_group(group).tasks])
 
     def read_contents(self, pieces: Sequence[DataPiece]) -> list[bytes]:
         """Returns the content of each piece, for `parse_piece`. Copies the rows of a file again if a copy is missing or
@@ -158,7 +162,7 @@ class PieceSource:
 
     def _run_tasks(self, tasks: Sequence[_IndexTask]) -> Iterator[tuple[int, DataPiece, bytes]]:
         """Yields the number of a task, a piece and its copy. The pieces of each task are in order."""
-        if len(tasks) == 1 or sum(task.cost for task in tasks) <= 1:
+        if not _needs_ray(tasks):
             for number, task in enumerate(tasks):
                 yield from ((number, piece, content) for piece, content in self._cut(task))
             return
@@ -235,6 +239,10 @@ class PieceSource:
 
     def _get_scratch(self) -> Cache:
         return Cache(str(self.scratch), "rows")
+
+
+def _needs_ray(tasks: Sequence[_IndexTask]) -> bool:
+    return len(tasks) > 1 and sum(task.cost for task in tasks) > 1
 
 
 def _join_ranges(by_task: Iterable[Sequence[DataPiece]]) -> Iterator[DataPiece]:

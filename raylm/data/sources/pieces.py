@@ -7,13 +7,13 @@ copied.
 
 import hashlib
 import io
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO, cast
 
 import pyarrow as pa
 
-from raylm.data.cache import decode_table, encode_table
+from raylm.data.cache import compute_key, decode_table, encode_table
 from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import build_raw_table, set_file
 from raylm.data.sources.readers import RawRow, read_line, reject_lfs_pointer, split_lines
@@ -43,6 +43,19 @@ class DataPiece:
     def describe(self, path: str) -> str:
         """Returns the file and the position of the piece, for messages."""
         return f"{format_path(path)}:{self.first_line}-{self.last_line}"
+
+
+def digest_pieces(pieces: Iterable[DataPiece]) -> str:
+    """Returns a digest of the text of pieces."""
+    return compute_key([piece.digest for piece in pieces])
+
+
+def is_small(pieces: Sequence[DataPiece], max_bytes: int) -> bool:
+    """Returns whether pieces are processed in this process, and not in tasks of Ray Data.
+
+    max_bytes: the size that takes as long as the start of the tasks.
+    """
+    return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= max_bytes
 
 
 def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) -> Iterator[DataPiece]:

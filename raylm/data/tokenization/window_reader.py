@@ -24,7 +24,7 @@ import pyarrow.compute as pc
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
 from raylm.data.sources.index import READ_THREADS, PieceSource
-from raylm.data.sources.pieces import DataPiece
+from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import set_file
 from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
 from raylm.data.sources.windows import PiecePart, assign_windows, count_rows_before
@@ -67,7 +67,7 @@ class WindowedDataset:
     def digest_source(self, source: int) -> str:
         """Returns a digest of the text of a dataset. source: its index in `sources`."""
         files = self.settings.files
-        return compute_key([piece.digest for piece in self.pieces if files[piece.file].source == source])
+        return digest_pieces(piece for piece in self.pieces if files[piece.file].source == source)
 
 
 def open_dataset(
@@ -223,7 +223,7 @@ class WindowReader:
 
     def _is_small(self, pieces: Sequence[DataPiece]) -> bool:
         """Returns whether tokenizing the pieces takes less time than the start of a process."""
-        return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= self._dataset.settings.config.piece_bytes
+        return is_small(pieces, self._dataset.settings.config.piece_bytes)
 
     def _tokenize(self, pieces: Sequence[DataPiece], number: int) -> Iterator[PieceTokens]:
         """Yields the tokens of pieces of a window, in any order."""

@@ -7,12 +7,14 @@ import pytest
 from starlette.testclient import TestClient
 
 from raylm.config.ui import UiConfig
+from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.journal import Journal
 from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
+from tests.evaluation.support import store_duplicates
 from tests.pages.parsing import NASTY, Page
 from tests.ui.folders import write_run
 
@@ -128,6 +130,14 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     assert page.tables[0][1][-1].startswith("better (p")
     assert f"{NASTY} expectedyes basebase says tunedtuned says change: loss -1 nats" in " ".join(page.text.split())
     assert page.text.strip() in Page(Path(result.report).read_text()).text
+    example = DuplicateExample("a.csv: line 2", NASTY, "a.csv: line 9", "my order")
+    store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
+    compare_folders(folders)
+    assert "tickets without near duplicates nll 1 better" in show(client, "runs").rows()["evals/tuned"][0]
+    page = show(client, "evaluation", name="evals/tuned")
+    assert page.tables[0][3][:3] == ["tickets without near duplicates", "nll", "28"]
+    assert "tickets: 2 of 30 rows nearly repeat a training row of tuned" in page.text
+    assert f"evaluation row{NASTY} training rowmy order training row: a.csv: line 9" in " ".join(page.text.split())
 
 
 @pytest.mark.parametrize("view", ["run", "details", "step", "curves", "compare", "sweep", "evaluation"])

@@ -1,0 +1,120 @@
+"""Searches training rows for near duplicates: of each other, and of evaluation rows and the questions of tasks."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
+from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
+from raylm.data.duplicates.texts import ComparedRow
+from raylm.data.duplicates.words import find_shared_text, remove_shared_start
+from raylm.data.sources.raw_tables import BATCH_ROWS
+from raylm.utils.formatting import format_count
+
+_NUM_EXAMPLES = 3
+_EXAMPLE_CHARS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class DuplicateExample:
+    """A row and the row that it nearly repeats, each with its position and the beginning of its compared text."""
+
+    where: str
+    text: str
+    original_where: str
+    original_text: str
+
+    def format_lines(self) -> list[str]:
+        """Returns two indented lines for a terminal."""
+        return [f"  {self.where}: {self.text}", f"    repeats {self.original_where}: {self.original_text}"]
+
+
+@dataclass(frozen=True, slots=True)
+class NearDuplicates:
+    """The rows that nearly repeat a training row.
+
+    num_rows: number of rows that were checked.
+    ids: those of the near duplicates, ascending.
+    problem: why the rows were not checked. Empty if they were.
+    """
+
+    num_rows: int = 0
+    ids: list[int] = field(default_factory=list)
+    examples: list[DuplicateExample] = field(default_factory=list)
+    problem: str = ""
+
+    def describe(self, original: str) -> str:
+        """See `describe_count`."""
+        return describe_count(len(self.ids), self.num_rows, original, self.problem)
+
+
+def describe_count(count: int | None, num_rows: int, original: str, problem: str) -> str:
+    """Returns a sentence about NearDuplicates. original: what the rows repeat, such as `a training row`."""
+    if problem:
+        return f"not checked for near duplicates of {original}: {problem}"
+    verb = "repeats" if count == 1 else "repeat"
+    return f"{count:,} of {format_count(num_rows, 'row')} nearly {verb} {original}"
+
+
+class DuplicateSearch:
+    """The signatures of all rows of the training datasets. Methods raise DataError if a file has changed."""
+
+    def __init__(self, texts: DatasetTexts, others: Iterable[Sequence[ComparedRow]] = ()) -> None:
+        """Reads all rows. Raises DataError and ClusterError.
+
+        others: the datasets and tasks that will be searched for. Their shared text is not compared either.
+        """
+        samples = texts.read_samples()
+        self._texts = texts
+        self._kinds = {text.is_tokens for sample in samples for text in sample}
+        self._shared = find_shared_text([*samples, *([row.text for row in rows] for rows in others)])
+        self._signed = texts.sign(self._shared)
+
+    def find_within(self, keys: np.ndarray | None = None) -> NearDuplicates:
+        """Returns the rows that nearly repeat an earlier row. Their ids are their keys (datasets.py).
+
+        keys: the rows that are compared. Default: all.
+        """
+        signed = self._select(keys)
+        matches = find_matches(signed.signatures)
+        duplicates = np.flatnonzero(matches != NO_MATCH)
+        shown = _choose_examples(matches)
+        examples = self._build_examples(self._texts.read_rows(signed.keys[shown]), signed.keys[matches[shown]])
+        return NearDuplicates(len(matches), signed.keys[duplicates].tolist(), examples)
+
+    def find(self, rows: Sequence[ComparedRow], keys: np.ndarray | None = None) -> NearDuplicates:
+        """Returns those of `rows` that nearly repeat a training row. keys: the training rows. Default: all."""
+        if not rows or not self._kinds:
+            return NearDuplicates(problem="there is no row to compare.")
+        if {row.text.is_tokens for row in rows} != self._kinds:
+            return NearDuplicates(problem="rows of token ids cannot be compared with rows of text.")
+        signed = self._select(keys)
+        batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))
+        signatures = [compute_signatures([row.text for row in batch], self._shared) for batch in batches]
+        matches = find_matches(np.concatenate(signatures), signed.signatures)
+        shown = _choose_examples(matches)
+        examples = self._build_examples([rows[index] for index in shown], signed.keys[matches[shown]])
+        return NearDuplicates(len(rows), [rows[index].id for index in np.flatnonzero(matches != NO_MATCH)], examples)
+
+    def _select(self, keys: np.ndarray | None) -> SignedRows:
+        return self._signed if keys is None else self._signed.select(keys)
+
+    def _build_examples(self, rows: Sequence[ComparedRow], original_keys: np.ndarray) -> list[DuplicateExample]:
+        by_key = {row.id: row for row in self._texts.read_rows(original_keys)}
+        originals = [by_key[key] for key in original_keys.tolist()]
+        return [
+            DuplicateExample(row.where, self._shorten(row), original.where, self._shorten(original))
+            for row, original in zip(rows, originals, strict=True)
+        ]
+
+    def _shorten(self, row: ComparedRow) -> str:
+        line = " ".join(remove_shared_start(row.text, self._shared).split())
+        line = line if len(line) <= _EXAMPLE_CHARS else f"{line[:_EXAMPLE_CHARS]}…"
+        return "".join(character if character.isprintable() else "\ufffd" for character in line)
+
+
+def _choose_examples(matches: np.ndarray) -> np.ndarray:
+    """Returns the indices of the first near duplicates that have different originals."""
+    originals, first_rows = np.unique(matches, return_index=True)
+    return np.sort(first_rows[originals != NO_MATCH])[:_NUM_EXAMPLES]

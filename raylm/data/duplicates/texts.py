@@ -1,0 +1,87 @@
+"""The text of a row that is compared with other rows: its prompt, without the system prompt.
+
+Completions are not compared. Different questions often get the same canned completion, and a question that the model
+has seen is not new if its completion has other words.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse_prompts import parse_prompt_row
+from raylm.data.formats.renaming import rename_columns
+from raylm.data.schema import IGNORE_INDEX, RowProblem, load_json
+from raylm.data.sources.readers import RawRow, format_position
+from raylm.data.sources.resolve import SourceFile
+
+
+@dataclass(frozen=True, slots=True)
+class RowText:
+    """The texts of a row.
+
+    prompt: all user messages, or all of a plain text.
+    completion: the last one. It is compared only in place of a prompt that is empty or fixed (words.py).
+    images: references of the images of the row. Rows with other images are different rows.
+    is_tokens: whether the row has only token ids. The texts then have these as words.
+    """
+
+    prompt: str
+    completion: str = ""
+    images: str = ""
+    is_tokens: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ComparedRow:
+    """A row or a question. id: its number in the results of a search. where: its position, for messages."""
+
+    id: int
+    where: str
+    text: RowText
+
+
+def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> RowText | None:
+    """Returns the texts of a row of any format, whose completion can be missing. Returns None if it is malformed."""
+    if raw.text is None:
+        return None
+    format_name = file.format
+    if format_name == "auto" and raw.format:
+        format_name = raw.format
+    try:
+        row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), format_name, role_map)
+    except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
+        return None  # the commands that use the row report its problem
+    return _extract_text(row)
+
+
+def read_compared_row(number: int, raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ComparedRow | None:
+    """Returns `read_row_text` with the position of the row. number: its id."""
+    text = read_row_text(raw, file, role_map)
+    return ComparedRow(number, format_position(file.path, raw.index, raw.line), text) if text else None
+
+
+def join_user_messages(messages: Sequence[Mapping[str, Any]]) -> str:
+    """Returns the prompt of a conversation, as in RowText."""
+    return "\n".join(message["content"] for message in messages if message["role"] == "user")
+
+
+def _extract_text(row: ParsedRow) -> RowText:
+    if row.kind == "text":
+        return RowText(row.text)
+    if row.kind == "text2text":
+        return RowText(*row.text_pair)
+    if row.kind == "tokens":
+        ids, labels, _ = row.tokens
+        prompt = [token for token, label in zip(ids, labels, strict=True) if label == IGNORE_INDEX]
+        completion = [label for label in labels if label != IGNORE_INDEX]
+        return RowText(" ".join(map(str, prompt)), " ".join(map(str, completion)), is_tokens=True)
+    if row.kind in ("ranked", "scored"):
+        return RowText(row.fields["input"], str(row.fields["outputs"]))
+    messages = [
+        message for key in ("messages", "prompt", "chosen", "completion") for message in row.fields.get(key, ())
+    ]
+    completions = [message for message in messages if message["role"] == "assistant"]
+    images = [str(image) for message in messages for image in message.get("images", ())]
+    completion_text = completions[-1].get("content", "") if completions else ""
+    return RowText(join_user_messages(messages), completion_text, " ".join(images))

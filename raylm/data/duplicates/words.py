@@ -1,0 +1,164 @@
+"""Converts the texts of rows to the sets that are compared: hashes of three consecutive words (shingles).
+
+An instruction that many prompts share would make all of them similar, so it is removed first. It is found in a sample,
+before the rows are read. So the set of a row does not depend on the rows that are processed with it.
+"""
+
+import re
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain, islice
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from raylm.data.duplicates.texts import RowText
+
+SAMPLE_ROWS = 1000
+"""Number of rows of a dataset in which its shared text is searched."""
+_UNSPACED = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
+"""Scripts without spaces between words: Thai, Lao, Tibetan, Burmese, Khmer, Japanese and Chinese."""
+_WORD = re.compile(rf"""[^\W{_UNSPACED}]+|[^\s.,;:!?"'‘’“”。，、；：！？\ud800-\udfff]""")
+"""Letters and digits, or any other character that is not the punctuation of a sentence."""
+_UNIVERSAL = 0.9
+_FREQUENT = 0.1
+"""Fractions of the prompts of a dataset. See SharedText."""
+_MIN_SHARING_ROWS = 5
+_MIN_INSTRUCTION_WORDS = 20
+"""A shorter instruction does not make two prompts similar that have `_MIN_OWN_WORDS` other words."""
+_MIN_OWN_WORDS = 5
+"""A prompt with fewer words next to a frequent text is a copy of this text, such as one with another order number."""
+_FACTOR = np.uint64(0x9E3779B97F4A7C15)
+
+
+@dataclass(frozen=True, slots=True)
+class SharedText:
+    """Text that many rows of a dataset have.
+
+    universal: uint64, shingles of nearly all different prompts. Their words are never compared.
+    frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long instruction
+    with an input.
+    fixed_prompts: (prompt, images) of more than a tenth of the rows, such as "Write a poem". These rows are compared by
+    their completions, as `data.eval_ratio` splits them.
+    """
+
+    universal: np.ndarray
+    frequent: np.ndarray
+    fixed_prompts: frozenset[tuple[str, str]]
+
+    def is_fixed(self, text: RowText) -> bool:
+        """Returns whether the completion of a row is compared in place of its prompt."""
+        return bool(text.completion) and (not text.prompt or (text.prompt, text.images) in self.fixed_prompts)
+
+    def select_text(self, text: RowText) -> str:
+        """Returns the text whose words are compared."""
+        return text.completion if self.is_fixed(text) else text.prompt
+
+
+@dataclass(frozen=True, slots=True)
+class RowHashes:
+    """Words or shingles of several rows. values: uint64, one row after the other. counts: (rows,) int64."""
+
+    values: np.ndarray
+    counts: np.ndarray
+
+    @property
+    def rows(self) -> np.ndarray:
+        """The row of each value."""
+        return np.repeat(np.arange(len(self.counts)), self.counts)
+
+    def count(self, is_selected: np.ndarray) -> np.ndarray:
+        """Returns the number of selected values in each row. is_selected: bool for each value."""
+        return np.bincount(self.rows[is_selected], minlength=len(self.counts))
+
+
+def find_shared_text(datasets: Iterable[Sequence[RowText]]) -> SharedText:
+    """Returns the text that many rows of any of the datasets have. datasets: the rows of each, or a sample of them."""
+    universal = [np.zeros(0, np.uint64)]
+    frequent = [np.zeros(0, np.uint64)]
+    fixed_prompts: set[tuple[str, str]] = set()
+    for texts in datasets:
+        sample = [texts[index] for index in draw_sample(len(texts), SAMPLE_ROWS)]
+        prompts = Counter((text.prompt, text.images) for text in sample)
+        fixed_prompts.update(key for key, count in prompts.items() if count >= _find_min_rows(_FREQUENT, len(sample)))
+        distinct = list({text.prompt for text in sample})
+        shingles = _build_shingles(_hash_words(distinct))
+        by_row = map(np.unique, np.split(shingles.values, np.cumsum(shingles.counts)))
+        values, counts = np.unique(np.concatenate(list(by_row)), return_counts=True)
+        universal.append(values[counts >= _find_min_rows(_UNIVERSAL, len(distinct))])
+        frequent.append(values[counts >= _find_min_rows(_FREQUENT, len(distinct))])
+    return SharedText(np.concatenate(universal), np.concatenate(frequent), frozenset(fixed_prompts))
+
+
+def compute_shingles(texts: Sequence[RowText], shared: SharedText) -> RowHashes:
+    """Returns the shingles of the compared words of rows. Each row has at least two."""
+    words = _hash_words([shared.select_text(text) for text in texts])
+    is_compared = _find_compared_words(words, shared)
+    shingles = _build_shingles(RowHashes(words.values[is_compared], words.count(is_compared)))
+    # Rows with other images, or with another fixed prompt, get other shingles.
+    contexts = [text.images + (text.prompt if shared.is_fixed(text) else "") for text in texts]
+    salts = np.array([zlib.crc32(context.encode(errors="replace")) for context in contexts], np.uint64)
+    return RowHashes(shingles.values ^ np.repeat(salts * _FACTOR, shingles.counts), shingles.counts)
+
+
+def remove_shared_start(text: RowText, shared: SharedText) -> str:
+    """Returns the compared text of a row. A long instruction at its start is replaced by `…`."""
+    compared = shared.select_text(text)
+    first_word = int(np.argmax(np.append(_find_compared_words(_hash_words([compared]), shared), True)))
+    match = next(islice(_WORD.finditer(compared), first_word, None), None)
+    if match is None or first_word < _MIN_OWN_WORDS:
+        return compared
+    return f"…{compared[match.start() :]}"
+
+
+def draw_sample(total: int, count: int) -> list[int]:
+    """Returns at most `count` indices below `total`, ascending. They are random, because rows can alternate between
+    kinds, but the same in each call."""
+    return sorted(np.random.default_rng(0).choice(total, min(total, count), replace=False).tolist())
+
+
+def _find_min_rows(fraction: float, num_rows: int) -> int:
+    return max(_MIN_SHARING_ROWS, int(fraction * num_rows) + 1)
+
+
+def _hash_words(texts: Sequence[str]) -> RowHashes:
+    from rensa import RMinHash
+
+    hashes = RMinHash.hash_token_sets([_WORD.findall(text.lower()) for text in texts])
+    return RowHashes(np.fromiter(chain.from_iterable(hashes), np.uint64), np.array(list(map(len, hashes)), np.int64))
+
+
+def _build_shingles(words: RowHashes) -> RowHashes:
+    """Returns the shingles of words. Two empty words separate the rows, so each word is in three shingles, also at the
+    ends of a text, and a row has two more shingles than words."""
+    padded = np.zeros(len(words.values) + 2 * len(words.counts) + 2, np.uint64)
+    padded[_locate_first_shingles(words) + 2] = words.values
+    values = np.zeros(len(padded) - 2, np.uint64)
+    for offset in range(3):
+        values = (values ^ padded[offset : offset + len(values)]) * _FACTOR
+        values ^= values >> np.uint64(32)
+    return RowHashes(values, words.counts + 2)
+
+
+def _locate_first_shingles(words: RowHashes) -> np.ndarray:
+    """Returns the index of the first of the three shingles of each word."""
+    return np.arange(len(words.values)) + 2 * words.rows
+
+
+def _find_compared_words(words: RowHashes, shared: SharedText) -> np.ndarray:
+    """Returns a bool for each word. A row that has only shared words keeps all of them."""
+    shingles = pa.array(_build_shingles(words).values)
+    first = _locate_first_shingles(words)
+
+    def find_words_of(selected_shingles: np.ndarray) -> np.ndarray:
+        is_selected = pc.is_in(shingles, pa.array(selected_shingles)).to_numpy(zero_copy_only=False)
+        return is_selected[first] | is_selected[first + 1] | is_selected[first + 2]
+
+    is_frequent = find_words_of(shared.frequent)
+    num_frequent = words.count(is_frequent)
+    has_instruction = (num_frequent >= _MIN_INSTRUCTION_WORDS) & (words.counts - num_frequent >= _MIN_OWN_WORDS)
+    is_compared = ~np.where(has_instruction[words.rows], is_frequent, find_words_of(shared.universal))
+    return is_compared | (words.count(is_compared) == 0)[words.rows]

@@ -1,0 +1,142 @@
+"""The results of an evaluation without the rows that nearly repeat a training row, which flatter a model.
+
+The near duplicates of a run are stored next to its results, so `--compare` needs neither the run nor its data. Each
+entry has the digest of the results that it belongs to.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
+from raylm.evaluation.report import Results, TaskResult, summarize_results
+from raylm.evaluation.statistics import MIN_ROWS
+from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
+from raylm.evaluation.verdicts import Check, decide_check
+from raylm.runs.run_dir import RunDir
+from raylm.utils.files import write_atomically
+
+DUPLICATES_FILE = "near-duplicates.json"
+
+
+@dataclass(frozen=True, slots=True)
+class DuplicateReport:
+    """The near duplicates in an evaluation, and its results without them.
+
+    rows: task -> model -> the rows that nearly repeat one of its training rows. It has only models that are runs.
+    results: of the tasks that have near duplicates of either model, on their other rows.
+    too_few: task -> number of its other rows, if they are too few for a result.
+    """
+
+    rows: dict[str, dict[str, NearDuplicates]]
+    results: list[TaskResult]
+    too_few: dict[str, int]
+
+    @property
+    def labeled_results(self) -> list[TaskResult]:
+        """`results` with names that distinguish them from the results on all rows."""
+        return [replace(result, task=f"{result.task} without near duplicates") for result in self.results]
+
+    @property
+    def examples(self) -> dict[str, list[DuplicateExample]]:
+        """Task -> some of its near duplicates, if it has any."""
+        return {
+            task: examples
+            for task, models in self.rows.items()
+            if (examples := [example for duplicates in models.values() for example in duplicates.examples])
+        }
+
+    def format_notes(self, *, with_examples: bool = False) -> list[str]:
+        """Returns a sentence for each task and run, and for each task with too few other rows."""
+        lines = []
+        for task, models in self.rows.items():
+            for model, duplicates in models.items():
+                lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")
+                if with_examples:
+                    lines += [line for example in duplicates.examples for line in example.format_lines()]
+        return lines + self._explain_too_few()
+
+    def tighten(self, check: Check) -> Check:
+        """Returns the result of `--fail-if worse` with and without the near duplicates. check: that on all rows."""
+        results = self.labeled_results
+        failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
+        doubts = [f"{result.task}: no verdict" for result in results if result.verdict == "cannot tell"]
+        if check.outcome == "fails":
+            return decide_check([*check.reasons, *failures], [])
+        return decide_check(failures, list(dict.fromkeys([*check.reasons, *doubts, *self._explain_too_few()])))
+
+    def _explain_too_few(self) -> list[str]:
+        return [
+            f"{task}: too few rows remain for a result without near duplicates ({count})"
+            for task, count in self.too_few.items()
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredDuplicates:
+    results_digest: str
+    duplicates: NearDuplicates
+
+
+_JSON = TypeAdapter(dict[str, _StoredDuplicates])
+
+
+def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None) -> None:
+    """Searches the training rows of a run for the rows of tasks, unless this was done for the same results.
+
+    folder: has the results of the run's model.
+    address: of the Ray cluster, which only large data need.
+    """
+    stored = _read_stored(folder)
+    pending = {name: task for name, task in tasks.items() if name not in stored or stored[name].duplicates.problem}
+    if pending:
+        for name, duplicates in search_training_rows(run, pending, address).items():
+            stored[name] = _StoredDuplicates(_digest_results(folder, name), duplicates)
+        write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
+
+
+def summarize_without_duplicates(
+    folders: Mapping[str, Path], models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
+) -> DuplicateReport:
+    """Returns the stored near duplicates, and the results on the other rows.
+
+    folders, models: name -> the folder with its results, and these results.
+    results: those on all rows, from `summarize_results(models, metrics)`.
+    """
+    stored = {model: _read_stored(folder) for model, folder in folders.items()}
+    rows = {}
+    too_few = {}
+    reduced_tasks = set()
+    remaining: dict[str, Results] = {model: {} for model in models}
+    for task in dict.fromkeys(result.task for result in results):
+        if by_model := {model: entries[task].duplicates for model, entries in stored.items() if task in entries}:
+            rows[task] = by_model
+        scored = [{line["id"] for line in lines[task] if "error" not in line} for lines in models.values()]
+        common = set.intersection(*scored)
+        kept = common.difference(*(duplicates.ids for duplicates in by_model.values()))
+        if kept != common and len(kept) < MIN_ROWS:
+            too_few[task] = len(kept)
+            continue
+        if kept != common:
+            reduced_tasks.add(task)
+        for model, lines in models.items():  # all tasks, because p-values are corrected for their number
+            remaining[model] = {**remaining[model], task: [line for line in lines[task] if line["id"] in kept]}
+    reduced = summarize_results(remaining, metrics) if reduced_tasks else []
+    return DuplicateReport(rows, [result for result in reduced if result.task in reduced_tasks], too_few)
+
+
+def _read_stored(folder: Path) -> dict[str, _StoredDuplicates]:
+    """Returns the entry of each task whose results have not been replaced since."""
+    try:
+        stored = _JSON.validate_json((folder / DUPLICATES_FILE).read_bytes())
+    except (FileNotFoundError, ValidationError):
+        return {}
+    return {task: entry for task, entry in stored.items() if entry.results_digest == _digest_results(folder, task)}
+
+
+def _digest_results(folder: Path, task: str) -> str:
+    file = folder / f"{task}.jsonl"
+    return hashlib.sha256(file.read_bytes()).hexdigest() if file.is_file() else ""

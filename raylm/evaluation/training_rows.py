@@ -1,0 +1,144 @@
+"""Searches the rows that a run has trained on for the rows of an evaluation.
+
+The run has recorded the positions of its rows (runs/row_log.py), and held-out.jsonl has those of the held-out rows. So
+nothing is tokenized or split again. The texts are read from the data files, which must still have the same content.
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from raylm.config.evaluation import PeriodicEvaluationConfig
+from raylm.config.load import RUN_MARKER
+from raylm.data.batching.split import ORIGIN, HeldOutOrigin
+from raylm.data.duplicates.datasets import DatasetTexts, make_row_keys, open_texts
+from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
+from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
+from raylm.data.schema import load_json
+from raylm.data.sources.pieces import digest_pieces
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.errors import DataError, RaylmError, RunDirError
+from raylm.evaluation.harness import read_task
+from raylm.evaluation.tasks import Question, SourceRow, load_tasks
+from raylm.models.folder import find_exported_model
+from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
+from raylm.runs.run_dir import RunDir
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluatedRows:
+    """The rows of a task or dataset. origins: for held-out rows, which are stored as tokens, id -> position."""
+
+    rows: list[ComparedRow]
+    origins: dict[int, HeldOutOrigin]
+
+
+def find_run(model: str) -> RunDir | None:
+    """Returns the run of a model that is a run directory, a sweep, or a file or folder in a run directory."""
+    path = Path(find_exported_model(model)).expanduser()
+    folders = (path, path.parent) if path.exists() else ()
+    return next((RunDir(folder) for folder in folders if (folder / RUN_MARKER).is_file()), None)
+
+
+def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow]]:
+    """Returns all questions of each task of a training, whatever its `limit` is. Raises RaylmError."""
+    rows = {}
+    for name, task in load_tasks(config.tasks, folder=config.task_data).items():
+        _, _, questions = read_task(name, task, config.task_data, None)
+        rows[name] = convert_questions(questions).rows
+    return rows
+
+
+def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
+    """Returns the questions of a task as rows that can be searched for."""
+    rows = []
+    for question in questions:
+        prompt = question.prompts[0]
+        text = prompt if isinstance(prompt, str) else join_user_messages(prompt)
+        answer = question.choices[question.expected]
+        rows.append(ComparedRow(question.id, f"question {question.id}", RowText(text, answer)))
+    return EvaluatedRows(rows, {})
+
+
+def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
+    """Returns the rows of a dataset, without the malformed ones. files: those that the rows name."""
+    converted = []
+    origins = {}
+    for row in rows:
+        if compared := read_compared_row(row.number, row.raw, files[row.file], role_map):
+            converted.append(compared)
+            if compared.text.is_tokens and (origin := HeldOutOrigin.parse(load_json(row.raw.text or "").get(ORIGIN))):
+                origins[row.number] = origin
+    return EvaluatedRows(converted, origins)
+
+
+def search_training_rows(
+    run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None
+) -> dict[str, NearDuplicates]:
+    """Returns the rows of each task that nearly repeat a row that the run has trained on, or why this is unknown.
+
+    address: of the Ray cluster, which only large data need.
+    """
+    try:
+        stages = _list_complete_stages(run)
+        config = run.find_copies(stages[-1].attempt.load_config())
+        files = list_files(config.data.train, "data.train of the run")
+        with open_texts(files, config.data, seed=config.run.seed, address=address) as texts:
+            _check_unchanged(run, stages, texts)
+            logger.info("%s: searching its training rows for near duplicates", run.path)
+            # The records of online training name rollouts, so all its prompts count.
+            keys = None if config.objective.is_online else _read_trained_keys(run)
+            search = DuplicateSearch(texts, [task.rows for task in tasks.values() if not task.origins])
+            return {name: _search_task(search, texts, task, keys) for name, task in tasks.items()}
+    except RaylmError as error:
+        return dict.fromkeys(tasks, NearDuplicates(problem=f"{error.where}: {error.problem}"))
+    except OSError as error:
+        return dict.fromkeys(tasks, NearDuplicates(problem=f"{error}."))
+
+
+def _list_complete_stages(run: RunDir) -> list[Stage]:
+    """Raises RunDirError unless the run has records of all its steps."""
+    stages = list_stages(run)
+    if any(stage.attempt.is_session for stage in stages):
+        raise RunDirError(str(run.path), "has no record of the rows of a session.")
+    if not stages or stages[0].first_step:
+        raise RunDirError(str(run.path), "has no record of the rows of its first steps.")
+    return stages
+
+
+def _check_unchanged(run: RunDir, stages: Sequence[Stage], texts: DatasetTexts) -> None:
+    """Raises DataError unless the data have the content that they had in all steps."""
+    for stage in stages:
+        for source, dataset in enumerate(stage.attempt.datasets):
+            digest = digest_pieces(piece for piece in texts.pieces if texts.files[piece.file].source == source)
+            if not dataset.digest or not digest.startswith(dataset.digest):
+                raise DataError(dataset.path, "has changed since the run.")
+    if len(list_row_files(run)) != len(texts.files):
+        raise DataError("data.train", "had other files during the run.")
+
+
+def _read_trained_keys(run: RunDir) -> np.ndarray:
+    rows = read_trained_rows(run)["row"]
+    if not len(rows):
+        raise RunDirError(str(run.path), "has no record of its rows.")
+    return np.unique(make_row_keys(rows["file"], rows["index"]))
+
+
+def _search_task(
+    search: DuplicateSearch, texts: DatasetTexts, task: EvaluatedRows, trained_keys: np.ndarray | None
+) -> NearDuplicates:
+    if not task.origins:
+        return search.find(task.rows, trained_keys)
+    origins = task.origins.values()
+    digest = digest_pieces(texts.pieces)
+    if len(origins) < len(task.rows) or not all(digest.startswith(origin.data) for origin in origins):
+        return NearDuplicates(problem="the rows were held out of other data, and are stored only as tokens.")
+    keys = make_row_keys([origin.file for origin in origins], [origin.index for origin in origins])
+    by_key = {row.id: row for row in texts.read_rows(keys)}
+    rows = [replace(by_key[key], id=row) for row, key in zip(task.origins, keys.tolist(), strict=True) if key in by_key]
+    return search.find(rows, trained_keys)

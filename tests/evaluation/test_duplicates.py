@@ -1,0 +1,112 @@
+"""Verdicts with and without the rows that nearly repeat a training row."""
+
+import dataclasses
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.evaluation.duplicates import DUPLICATES_FILE
+from raylm.evaluation.page import read_evaluation_report
+from tests import in_driver
+from tests.data.duplicates.support import Writer
+from tests.data.support import chat, write_rows
+from tests.evaluation.support import store_duplicates
+
+
+def write_results(folder: Path, nats: Sequence[float]) -> Path:
+    folder.mkdir(exist_ok=True)
+    line = {"question": "q", "tokens": 1, "bytes": 1}
+    write_rows(folder / "tickets.jsonl", [{"id": row, "nats": value, **line} for row, value in enumerate(nats)])
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("other_nats", "verdicts", "outcome"),
+    [
+        ([2.5, 2.6] * 5, ["better"], "passes"),
+        ([2.9, 3.1] * 5, ["within noise"], "passes"),
+        ([3.5, 3.6] * 5, ["worse"], "fails"),
+        ([2.5] * 9, [], "cannot tell"),
+        ([], [], "cannot tell"),
+    ],
+)
+def test_a_gain_on_near_duplicates_does_not_decide_the_check(
+    tmp_path: Path, other_nats: list[float], verdicts: list[str], outcome: str
+) -> None:
+    num_rows = 30 + len(other_nats)
+    base = write_results(tmp_path / "base", [3.0] * num_rows)
+    tuned = write_results(tmp_path / "tuned", [0.1] * 30 + other_nats)
+    example = DuplicateExample("a.csv: line 2", "my order 1", "a.csv: line 9", "my order 2")
+    store_duplicates(tuned, "tickets", NearDuplicates(num_rows, list(range(30)), [example]))
+    result = raylm.compare(base, tuned, ["nll"])
+    assert [(one.rows, one.verdict) for one in result.results] == [(num_rows, "better")]
+    assert [(one.rows, one.verdict) for one in result.near_duplicates.results] == [(10, one) for one in verdicts]
+    assert result.check.outcome == outcome
+    sentence = f"tickets: 30 of {num_rows} rows nearly repeat a training row of tuned"
+    assert f"{sentence}\n  a.csv: line 2: my order 1\n    repeats a.csv: line 9: my order 2" in str(result)
+    assert (f"too few rows remain for a result without near duplicates ({len(other_nats)})" in str(result)) != bool(
+        verdicts
+    )
+    report = read_evaluation_report(tuned)
+    assert (report.verdicts, report.notes[0]) == (["better", *verdicts], sentence)
+    assert report.near_duplicates == {"tickets": [example]}
+    json.dumps(dataclasses.asdict(result))
+
+
+def test_the_near_duplicates_of_both_models_count_until_their_results_are_replaced(tmp_path: Path) -> None:
+    old = write_results(tmp_path / "old", range(20))
+    new = write_results(tmp_path / "new", range(20))
+    store_duplicates(old, "tickets", NearDuplicates(20, [0, 1]))
+    store_duplicates(new, "tickets", NearDuplicates(20, [1, 2]))
+    (result,) = raylm.compare(old, new, ["nll"]).near_duplicates.results
+    assert (result.rows, result.scores["new"].value) == (17, 11)
+    write_results(new, range(1, 21))
+    assert list(raylm.compare(old, new).near_duplicates.rows["tickets"]) == ["old"]
+
+
+def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_rows(
+    ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """Rows 2n and 2n + 1 are near duplicates below 40."""
+    writer = Writer()
+    prompts = [text for _ in range(20) for text in (original := writer.write(20), writer.change(original))]
+    prompts += [writer.write(20) for _ in range(40)]
+    file = write_rows(tmp_path / "a.jsonl", [chat(prompt, "yes") for prompt in prompts])
+    run = tmp_path / "mine"
+    data = {"train": str(file), "eval_ratio": 0.3, "max_seq_len": 256, "system": "Be nice."}
+    training = {"num_epochs": 1, "global_batch_size": 8, "precision": "fp32"}
+    settings = {"model.path": str(tiny_model_dir), "run.dir": str(run), "metrics.report_to": []}
+    in_driver.train({**settings, "data": data, "training": training})
+    tokenizer = TokenizerSource(str(tiny_model_dir), "tiny").load()
+    lines = (run / "held-out.jsonl").read_text().splitlines()
+    texts = [tokenizer.decode(json.loads(line)["input_ids"]) for line in lines]
+    held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]
+    expected = [number for number, row in enumerate(held_out) if row < 40 and row ^ 1 not in held_out]
+    config = {"model": str(run), "against": str(tiny_model_dir), "metrics": "nll", "sample_completions": 0}
+    config["output"] = str(tmp_path / "evals")
+
+    result = raylm.evaluate(config)
+    duplicates = result.near_duplicates.rows["held-out"]
+    assert (list(duplicates), duplicates["mine"].ids) == (["mine"], expected)
+    assert duplicates["mine"].examples[0].original_where == f"{file}: line {(held_out[expected[0]] ^ 1) + 1}"
+    rows = result.rows_dataframe.query("model == 'mine' and id not in @expected")
+    (without,) = result.near_duplicates.results
+    assert without.scores["mine"].value == pytest.approx(rows["nats"].sum() / rows["tokens"].sum())
+    assert f"\nheld-out without near duplicates  nll     {24 - len(expected)} " in str(result)
+    assert raylm.compare(*result.folders.values(), ["nll"]).near_duplicates == result.near_duplicates
+
+    write_rows(file, [chat(prompt, "no") for prompt in prompts])
+    assert raylm.evaluate(config).near_duplicates == result.near_duplicates, "the stored search is still valid"
+    (tmp_path / "evals/mine" / DUPLICATES_FILE).unlink()
+    sentence = f"held-out: not checked for near duplicates of a training row of mine: {file}: "
+    assert f"{sentence}has changed since the run." in str(raylm.evaluate(config))
+    file.unlink()
+    unchecked = raylm.evaluate(config)
+    assert sentence in str(unchecked)
+    assert (unchecked.results, unchecked.near_duplicates.results) == (result.results, [])
