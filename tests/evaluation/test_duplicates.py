@@ -75,7 +75,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
 ) -> None:
     """Rows 2n and 2n + 1 are near duplicates below 40."""
     writer = Writer()
-    prompts = [text for _ in range(20) for text in (original := writer.write(20), writer.change(original))]
+    prompts = writer.write_pairs(20)
     prompts += [writer.write(20) for _ in range(40)]
     file = write_rows(tmp_path / "a.jsonl", [chat(prompt, "yes") for prompt in prompts])
     run = tmp_path / "mine"

@@ -65,4 +65,4 @@ def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) ->
 def _sort_band(band: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Returns the sorted values of a band, and their rows. This is many times faster than a stable `argsort`."""
     packed = np.sort((band.astype(np.uint64) << _INDEX_BITS) | np.arange(len(band), dtype=np.uint64))
-    return packed >> _INDEX_BITS, packed.astype(np.uint32)
+    return packed >> _INDEX_BITS, packed.astype(np.uint32).astype(np.int64)

@@ -22,6 +22,11 @@ class Writer:
     def write(self, num_words: int = 30) -> str:
         return " ".join(self._rng.choices(self._words, cum_weights=self._cumulative, k=num_words))
 
+    def write_pairs(self, count: int) -> list[str]:
+        """Returns texts of 20 words, each followed by its near duplicate."""
+        originals = [self.write(20) for _ in range(count)]
+        return [text for original in originals for text in (original, self.change(original))]
+
     def change(self, text: str, one_in: int = 30) -> str:
         """Returns a text in which one word in `one_in` is another one, rounded up."""
         words = text.split()

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.duplicates.datasets import open_texts
@@ -13,6 +14,7 @@ from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows
 
 
+@pytest.mark.slow
 def test_ray_data_gives_the_signatures_of_this_process(ray_cluster: Any, tmp_path: Path) -> None:
     writer = Writer()
     instruction = writer.write(10)

@@ -52,11 +52,12 @@ def test_training_rows_are_compared_with_each_other_and_with_evaluation_rows_and
 def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_path: Path, window_bytes: int) -> None:
     """Rows 2n and 2n + 1 are near duplicates below 40."""
     writer = Writer()
-    prompts = [text for _ in range(20) for text in (original := writer.write(20), writer.change(original))]
+    prompts = writer.write_pairs(20)
     prompts += [writer.write(20) for _ in range(20)]
     file = write_rows(tmp_path / "a.jsonl", [chat(prompt, "yes") for prompt in prompts])
     data = {"train": str(file), "eval_ratio": 0.2, "window_bytes": window_bytes, "sample": 0.9, "max_seq_len": 256}
-    config = load_config(TrainConfig, {"model.path": str(tiny_model_dir), "data": data, "run.seed": 5})
+    settings = {"run.seed": 5, "training.max_steps": 1}
+    config = load_config(TrainConfig, {"model.path": str(tiny_model_dir), "data": data, **settings})
     prepared = prepare_data(resolve(config, needs_weights=False), tmp_path, tmp_path)
     assert len(prepared.dataset.windows) == (2 if window_bytes == 6000 else 1)
     assert prepared.evaluation is not None
