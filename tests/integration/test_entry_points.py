@@ -275,10 +275,11 @@ def check_evaluate(case: Case, folder: Path) -> None:
     data = case.data if case.configuration.rows == "images" else case.folder / "answers.jsonl"
     result = raylm.evaluate({"model": str(case.run), "data": str(data), "output": str(folder), "sample_completions": 0})
     duplicates = result.near_duplicates.rows[data.stem][case.run.name]
-    explained = [row for step in range(1, NUM_STEPS + 1) for row in raylm.explain(case.run, step=step, count=99)]
-    trained = sorted({int(row.row.rpartition(":")[2]) - 1 for row in explained})
-    assert (duplicates.problem, duplicates.num_rows) == ("", 12)
-    assert duplicates.ids == (list(range(12)) if case.configuration.rows == "prompts" else trained)
+    trained = list(range(12))
+    if case.configuration.rows != "prompts":
+        explained = [row for step in range(1, NUM_STEPS + 1) for row in raylm.explain(case.run, step=step, count=99)]
+        trained = sorted({int(row.row.rpartition(":")[2]) - 1 for row in explained})
+    assert (duplicates.problem, duplicates.num_rows, duplicates.ids) == ("", 12, trained)
 
 
 def is_refused(case: Case, run_dir: Path, **training: Any) -> bool:
