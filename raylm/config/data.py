@@ -153,8 +153,14 @@ class DataConfig(BaseConfig):
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Fraction of the rows of `data.train` that is held out for evaluation, such as 0.05; selected with `run.seed`. 0
-    disables evaluation. Cannot be combined with `data.eval`."""
+    """Fraction of the rows of `data.train` that is held out for evaluation, such as 0.05; selected with
+    `data.split_seed`. 0 disables evaluation. Cannot be combined with `data.eval`."""
+    train_ratio: float = Field(default=1.0, gt=0, le=1)
+    """Fraction of the training rows of each dataset that is trained on. Unlike `data.sample`, it does not change the
+    evaluation rows. The rows of a smaller fraction are among those of a larger one."""
+    split_seed: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+    """Seed that selects the rows of `data.sample`, `data.eval_ratio` and `data.train_ratio`, and those of each window.
+    Default: `run.seed`. Set it to compare runs with different seeds on the same rows."""
     template: str = "auto"
     """Chat template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
     or one line with {input_text}."""
@@ -190,7 +196,7 @@ class DataConfig(BaseConfig):
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to read from each dataset: the first ones in the order of its files."""
     sample: float = Field(default=1.0, gt=0, le=1)
-    """Fraction of the rows to use, selected with `run.seed`."""
+    """Fraction of the rows to use, selected with `data.split_seed`."""
     on_bad_row: Literal["error", "quarantine"] = "error"
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.data.batching.split import select_held_out
+from raylm.data.batching.split import select_held_out, select_part
 from raylm.data.sources.files import get_file_size
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import read_files
@@ -89,6 +89,8 @@ def estimate_dataset(
     Raises DataError and ModelError.
     """
     files = list_files(sources)
+    if where == "data.eval":
+        config = config.model_copy(update={"train_ratio": 1.0})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
         scratch = Path(folder)
         if PieceSource(tuple(files), config, seed, scratch).is_quick():
@@ -109,9 +111,11 @@ def _estimate_from_window(
 ) -> DatasetEstimate:
     table, report = reader.read(0)
     report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1)
-    num_later = (num_windows - 1) * len(table.lengths)
+    num_later = (num_windows - 1) * len(table.lengths) * config.train_ratio
     if config.eval_ratio:
         table = table.take(~select_held_out(table, config.eval_ratio, seed=seed, num_windows=num_windows).find(table))
+    if config.train_ratio < 1:
+        table = table.take(select_part(table, config.train_ratio, seed=seed))
     if num_windows > 1:
         return DatasetEstimate(table, report, "window", 1 + num_later / max(1, len(table.lengths)))
     return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
@@ -151,7 +155,10 @@ def _estimate_from_sample(
     if config.eval_ratio:
         is_evaluated = select_held_out(table, config.eval_ratio, seed=seed).find(table)
         selected = selected[~is_evaluated[selected]]
-    return DatasetEstimate(table.take(selected), report, sample.origin, scale)
+    table = table.take(selected)
+    if config.train_ratio < 1:
+        table = table.take(select_part(table, config.train_ratio, seed=seed))
+    return DatasetEstimate(table, report, sample.origin, scale)
 
 
 def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:

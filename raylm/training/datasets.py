@@ -15,7 +15,7 @@ import numpy as np
 from raylm.config.objective import ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.batching.split import HeldOutRows, select_held_out, write_held_out
+from raylm.data.batching.split import HeldOutRows, select_held_out, select_part, write_held_out
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.report import DataReport
@@ -83,7 +83,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         resolved.train_files,
         data_config,
         resolved.tokenizer,
-        seed=config.run.seed,
+        seed=config.split_seed,
         scratch=scratch,
         prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
     )
@@ -97,13 +97,17 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     held_out = None
     if data_config.eval_ratio:
         num_windows = len(dataset.windows)
-        held_out = select_held_out(window, data_config.eval_ratio, seed=config.run.seed, num_windows=num_windows)
-    data = PreparedData(dataset, *remove_held_out(window, report, held_out), held_out)
+        held_out = select_held_out(window, data_config.eval_ratio, seed=config.split_seed, num_windows=num_windows)
+    data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
         data = _plan_windows(config, data, reader, folder)
     data.report.check("data.train", on_bad_row=data_config.on_bad_row, max_bad_ratio=data_config.max_bad_ratio)
     where = "data.train" if data.is_fully_read else f"data.train, window 1 of {len(dataset.windows):,}"
     logger.info("%s: %s", where, data.report.describe())
+    if data_config.train_ratio < 1:
+        if len(dataset.windows) == 1 and not len(data.table.lengths):
+            raise DataError("data.train_ratio", "leaves no row to train on.", "Raise it, or add data.")
+        logger.info("data.train_ratio: training on %.3g %% of the training rows", 100 * data_config.train_ratio)
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
     if not len(data.table.lengths):
@@ -136,20 +140,21 @@ def warn_about_unused_content(report: DataReport) -> bool:
     return bool(report.unused_content)
 
 
-def remove_held_out(
-    table: TokenTable, report: DataReport, held_out: HeldOutRows | None
+def select_training_rows(
+    config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | None
 ) -> tuple[TokenTable, DataReport]:
-    """Returns the sequences of a window that may be trained on, and its report with the number of the other rows."""
-    if held_out is None:
-        return table, report
-    is_held_out = held_out.find(table)
-    if not is_held_out.any():
-        return table, report
-    return table.take(~is_held_out), replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
+    """Returns the sequences of a window that are trained on, and its report with the number of held-out rows."""
+    if held_out is not None and (is_held_out := held_out.find(table)).any():
+        report = replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
+        table = table.take(~is_held_out)
+    if config.data.train_ratio < 1:
+        table = table.take(select_part(table, config.data.train_ratio, seed=config.split_seed))
+    return table, report
 
 
 def warn_about_repeated_prompts(config: TrainConfig, report: DataReport) -> None:
-    """Warns if a later window loses many more rows than `data.eval_ratio` asks for. report: see `remove_held_out`."""
+    """Warns if a later window loses many more rows than `data.eval_ratio` asks for. report: see
+    `select_training_rows`."""
     ratio = config.data.eval_ratio or 0
     if report.for_evaluation > 2 * ratio * report.used:
         logger.warning(
@@ -164,7 +169,7 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
     """Adds the order of data with several windows. Reads and checks all windows if the steps must be counted."""
     num_windows = len(data.dataset.windows)
     report = data.report
-    scale = 1 + (num_windows - 1) * report.sequences / max(1, len(data.table.lengths))
+    scale = 1 + (num_windows - 1) * report.sequences * config.data.train_ratio / max(1, len(data.table.lengths))
     order = estimate_order(config, data.table, num_windows=num_windows, scale=scale)
     digests = [data.table.compute_digest()]
     if order is None:
@@ -180,7 +185,7 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
                 window_report.write_rejected(folder / REJECTED_FILE, append=True)
                 window_report.check_malformed(config.data.on_bad_row)
                 has_warned = has_warned or warn_about_unused_content(window_report)
-                table, window_report = remove_held_out(window, window_report, data.held_out)
+                table, window_report = select_training_rows(config, window, window_report, data.held_out)
                 if number == 1:
                     warn_about_repeated_prompts(config, window_report)
                 counter.add(table)
@@ -218,7 +223,7 @@ def _tokenize_evaluation(resolved: ResolvedRun, *, as_prompts: bool) -> tuple[To
         config.data.eval,
         config.data,
         resolved.tokenizer,
-        seed=config.run.seed,
+        seed=config.split_seed,
         files=resolved.eval_files,
         prompts=_get_prompt_options(resolved) if as_prompts else None,
     )

@@ -29,7 +29,7 @@ from raylm.runs.worker_log import log_actor_to_events
 from raylm.training.datasets import (
     PreparedData,
     open_reader,
-    remove_held_out,
+    select_training_rows,
     warn_about_repeated_prompts,
     warn_about_unused_content,
 )
@@ -82,7 +82,7 @@ class WindowPlanner:
     def prepare(self, epoch: int, number: int) -> Window:
         """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
-        table, report = remove_held_out(*self._reader.read(number), job.held_out)
+        table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
         if job.first_report and number:
             self._warn(number, report)
             self._save_report(number, report)

@@ -95,6 +95,8 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
+    # Without defaults, so that the fingerprints of runs from before these settings stay equal.
+    fingerprint["data"] |= config.data.model_dump(include={"train_ratio", "split_seed"}, exclude_defaults=True)
     model = Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
     fingerprint[CONTENT] = fingerprint_content(model)
     if quantizes_experts(config):

@@ -46,6 +46,8 @@ _UNUSED = (
     "data.train",
     "data.max_rows",
     "data.sample",
+    "data.train_ratio",
+    "data.split_seed",
     "data.shuffle",
     "data.window_bytes",
     "data.piece_bytes",

@@ -1,4 +1,4 @@
-"""Selects evaluation rows from the training data (`data.eval_ratio`).
+"""Selects evaluation rows from the training data (`data.eval_ratio`), and a part of the others (`data.train_ratio`).
 
 Rows are selected by a hash of their prompt, not by their index. So copies of a row and all completions of a prompt are
 either used for training or for evaluation, and the order of files does not matter. All evaluation rows come from the
@@ -59,6 +59,23 @@ def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: 
     salt = np.random.default_rng(seed).integers(2**64 - 1, dtype=np.uint64)
     ranks = (keys ^ salt) * np.uint64(0x9E3779B97F4A7C15)  # an odd factor mixes all bits into the high ones
     return HeldOutRows(np.unique(keys[ranks <= np.partition(ranks, count - 1)[count - 1]]))
+
+
+def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
+    """Returns (n,) bool: True for the sequences of `ratio` of the rows of each dataset in a window.
+
+    The rows get a random order that does not depend on `ratio`, so a smaller part is contained in a larger one. Copies
+    of a row are selected independently, as they would be in a smaller collection of the same data.
+    """
+    is_selected = np.zeros(len(table.rows), bool)
+    rows_before = table.weights.rows_before
+    for source in np.unique(table.weights.sources):
+        is_in_source = table.weights.sources == source
+        rows, row_of_sequence = np.unique(table.rows[is_in_source], return_inverse=True)
+        rng = np.random.default_rng([seed, source, 3, 0 if rows_before is None else rows_before[source]])
+        count = int(ratio * len(rows) + rng.random())  # a small dataset may have only one row in each window
+        is_selected[is_in_source] = (rng.permutation(len(rows)) < count)[row_of_sequence]
+    return is_selected
 
 
 def write_held_out(table: TokenTable, folder: Path) -> None:

@@ -50,6 +50,8 @@ _DATA_ORDER = (
     "data.max_seq_len",
     "data.packing",
     "data.shuffle",
+    "data.train_ratio",
+    "data.split_seed",
     "data.template (its content)",
     "data.train (weights)",
     "training.global_batch_size",
