@@ -153,7 +153,9 @@ def _prepare(options: Namespace) -> None:
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
             if sources:
                 files = list_files(sources, name)
-                dataset = open_dataset(sources, files, config.data, source, seed=config.split_seed, scratch=Path(scratch))
+                dataset = open_dataset(
+                    sources, files, config.data, source, seed=config.split_seed, scratch=Path(scratch)
+                )
                 windows = WindowReader(dataset, "raylm-prepare").read_all()
                 report = reduce(DataReport.add, (window_report for _, window_report in windows))
                 report.check(name, on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)

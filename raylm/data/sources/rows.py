@@ -11,7 +11,7 @@ from raylm.data.formats.parse import ParsedRow, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
-from raylm.data.sources.readers import format_position, read_rows
+from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
     NUM_FIRST_ROWS,
     SourceFile,
@@ -70,6 +70,21 @@ def check_unused_content(rows: Iterable[FileRow]) -> Iterator[FileRow]:
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
     return list(check_unused_content(islice(_iterate_file(file, role_map), NUM_FIRST_ROWS)))
+
+
+def read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
+    """Returns the rows of a file with these indices. Stops reading after the last one."""
+    if not indices:
+        return []
+    remaining = set(indices)
+    rows = []
+    for row in read_rows(file.path, file.options):
+        if row.index in remaining:
+            rows.append(row)
+            remaining.remove(row.index)
+        if not remaining:
+            break
+    return rows
 
 
 def _iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[FileRow]:

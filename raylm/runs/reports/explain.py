@@ -21,8 +21,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.preview import Span, decode_tokens, format_spans, join_spans
 from raylm.data.sources.copies import find_digest
 from raylm.data.sources.raw_tables import build_raw_table
-from raylm.data.sources.readers import RawRow, read_rows
-from raylm.data.sources.resolve import SourceFile, list_files, name_files
+from raylm.data.sources.resolve import list_files, name_files
+from raylm.data.sources.rows import read_selected_rows
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import resolve_model_folder
@@ -149,7 +149,7 @@ def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
     encoder = build_row_tokenizer(files, config.data, source, tokenizer)
     for number, (file, name) in enumerate(zip(files, name_files(files), strict=True)):
         wanted = rows[[_is_same_file(paths[file_number], name) for file_number in rows["file"]]]
-        raw_rows = _read_selected_rows(file, set(wanted["index"].tolist()))
+        raw_rows = read_selected_rows(file, set(wanted["index"].tolist()))
         for line in encoder.tokenize(build_raw_table(number, raw_rows)).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
                 if origin["digest"] == line["digest"] % 2**32:
@@ -163,21 +163,6 @@ def _is_same_file(recorded: str, path: str) -> bool:
     return path in (recorded, os.path.realpath(recorded)) or bool(
         find_digest(path) and Path(recorded).name == Path(path).name
     )
-
-
-def _read_selected_rows(file: SourceFile, indices: set[int]) -> list[RawRow]:
-    """Returns the rows of a file with these indices. Stops reading after the last one."""
-    if not indices:
-        return []
-    remaining = set(indices)
-    rows = []
-    for row in read_rows(file.path, file.options):
-        if row.index in remaining:
-            rows.append(row)
-            remaining.remove(row.index)
-        if not remaining:
-            break
-    return rows
 
 
 def _decode_spans(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") -> list[Span]:

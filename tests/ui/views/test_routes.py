@@ -1,6 +1,7 @@
 """The views of runs, sweeps and evaluations, compared with the files that they read."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,12 @@ from raylm.evaluation.run import compare_folders
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.journal import Journal
+from raylm.tuning.learning_curve.conclusion import conclude
+from raylm.tuning.learning_curve.report import write_curve
 from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
 from tests.pages.parsing import NASTY, Page
+from tests.tuning.learning_curve.support import with_accuracies
 from tests.ui.folders import write_run
 
 
@@ -114,6 +118,19 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
         listed = show(client, "runs").rows()
     assert listed["sweeps/rates"] == ["running 1 running, 1 failed", "eval/accuracy 0.75"]
     assert "" not in listed  # the trials are not among the runs
+
+
+def test_a_learning_curve_is_above_the_trials(client: TestClient, folder: Path) -> None:
+    (folder / "sweep.yaml").write_text("learning_curve: true\n")
+    (folder / ".raylm-sweep").touch()
+    assert len(show(client, "sweep", name=".").tables) == 1
+    models = with_accuracies(20, None, 60, 65, 70, 71)
+    curve = conclude(replace(models, prompted=replace(models.prompted, problem=NASTY)))
+    write_curve(folder, curve)
+    page = show(client, "sweep", name=".")
+    assert curve.conclusion in page.text
+    assert NASTY in page.text
+    assert [row[4] for row in page.tables[0]] == ["exact", "20.0 %", "", "60.0 %", "65.0 %", "70.0 %", "71.0 %"]
 
 
 def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder: Path) -> None:
