@@ -194,7 +194,7 @@ class SweepConfig(BaseConfig):
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
     dir: Location = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
-    space: Space = Field(default={}, min_length=1)
+    space: Space = Field(default={}, min_length=1, validate_default=False)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
     whose `when` matches is used. Required, unless `learning_curve` is set."""
     learning_curve: bool = False

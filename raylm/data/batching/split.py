@@ -18,8 +18,7 @@ from raylm.utils.files import write_atomically
 
 HELD_OUT = "held-out.jsonl"
 """File in the run directory with evaluation rows, for `raylm evaluate`."""
-MAX_STORED_ROWS = 1000
-"""Maximum number of sequences in HELD_OUT."""
+_MAX_ROWS = 1000
 _ENOUGH_ROWS = 10_000
 """Number of evaluation rows above which a window gives no more than its own part."""
 
@@ -82,7 +81,7 @@ def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
 def write_held_out(table: TokenTable, folder: Path) -> None:
     """Writes at most 1,000 sequences to HELD_OUT, as tokens and labels, which `data` accepts."""
     sequences = gather_sequences(
-        table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), MAX_STORED_ROWS)).astype(int)
+        table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), _MAX_ROWS)).astype(int)
     )
     rows = (
         {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}

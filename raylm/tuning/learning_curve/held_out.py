@@ -4,6 +4,7 @@ They are stored as tokens and labels, so every model gets exactly the sequences 
 formats and templates of the datasets. The cost: rows with images are not supported.
 """
 
+import json
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,9 +15,9 @@ import numpy as np
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.split import HELD_OUT, MAX_STORED_ROWS, write_held_out
 from raylm.data.cache import compute_key
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.schema import IGNORE_INDEX
+from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.folder import read_config_json
 from raylm.training.resolve import ResolvedRun
@@ -30,7 +31,9 @@ logger = logging.getLogger(__name__)
 
 EVALUATION_FOLDER = "evaluation"
 """Folder of the sweep with the held-out rows, and the scores of each model."""
-_RECORD_FILE = "rows.json"
+MAX_STORED_ROWS = 1000
+"""Maximum number of sequences that are scored, as for the held-out rows of a run."""
+_RECORD_FILE = "stored-rows.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ _JSON = TypeAdapter(StoredRows)
 
 def locate_rows(sweep_dir: Path, *, with_examples: bool) -> Path:
     """Returns the file of the held-out rows."""
-    return sweep_dir / EVALUATION_FOLDER / ("rows-with-examples" if with_examples else "rows") / HELD_OUT
+    return sweep_dir / EVALUATION_FOLDER / ("rows-with-examples.jsonl" if with_examples else "rows.jsonl")
 
 
 def store_rows(sweep_dir: Path, resolved: ResolvedRun, parts: Sequence["PreparedData"], *, has_trials: bool) -> None:
@@ -101,8 +104,13 @@ def _limit_rows(table: TokenTable) -> TokenTable:
 
 
 def _write_rows(table: TokenTable, file: Path) -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    write_held_out(table, file.parent)
+    sequences = gather_sequences(table, np.arange(len(table.rows)))
+    rows = (
+        {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
+        for ids, mask in zip(sequences.input_ids, sequences.loss_masks, strict=True)
+    )
+    file.parent.mkdir(exist_ok=True)
+    write_atomically(file, "".join(json.dumps(row) + "\n" for row in rows))
 
 
 def _check_run(resolved: ResolvedRun, data: "PreparedData", held_out: TokenTable) -> None:

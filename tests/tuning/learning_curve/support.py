@@ -45,7 +45,7 @@ def with_losses(*losses: float) -> Measurements:
 
 
 def write_rows(file: Path, rows: Iterable[tuple[str, str] | dict[str, Any]]) -> str:
-    """Writes rows, or pairs of prompt and completion, as JSON Lines. Returns the path."""
-    objects = (row if isinstance(row, dict) else {"prompt": row[0], "completion": row[1]} for row in rows)
+    """Writes rows, or pairs of prompt and response, as JSON Lines. Returns the path."""
+    objects = (row if isinstance(row, dict) else {"prompt": row[0], "response": row[1]} for row in rows)
     file.write_text("".join(json.dumps(row) + "\n" for row in objects))
     return str(file)

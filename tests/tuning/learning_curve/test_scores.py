@@ -5,15 +5,18 @@ import random
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import raylm
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
-from raylm.tuning.journal import read_journal
+from raylm.tuning.controller import SweepController
+from raylm.tuning.journal import TrialReport, read_journal
 from raylm.tuning.learning_curve.held_out import locate_rows
 from raylm.tuning.trial_configs import locate_trial
+from tests import in_driver
 from tests.tuning.learning_curve.support import write_rows
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -32,30 +35,41 @@ def training(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def test_a_trial_and_the_base_model_are_scored_like_the_references(
-    training: dict[str, Any], tiny_model_dir: Path, tmp_path: Path
+def run_in_driver(controller: SweepController, data: object, *, concurrency: int) -> None:
+    """Replaces `run_on_tune`, whose processes take half a minute to start, by trainings in this process."""
+    while plan := controller.start_next_trial():
+        result = in_driver.train(plan.resolved.config)
+        controller.record_report(plan.number, TrialReport(result.steps, result.metrics["eval/loss"], result.steps, 0))
+        controller.record_end(plan.number, "finished")
+
+
+def test_all_models_are_scored_like_the_references(
+    training: dict[str, Any], tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The rows are a Python object, and the method is LoRA. The budget ends the sweep after its first trial."""
+    """The rows are a Python object, and the method is LoRA. The first attempt ends after one trial."""
     import torch
     from transformers import AutoModelForCausalLM
 
-    rows = [{"prompt": f"q{n}", "completion": f"a{n}"} for n in range(50)]
+    monkeypatch.setattr("raylm.tuning.ray_tune.run_on_tune", run_in_driver)
+    rows = [{"prompt": f"q{n}", "response": f"a{n}"} for n in range(50)]
     training |= {"data.train": rows, "data.eval_ratio": 0.2, "training.method": "lora"}
-    result = raylm.sweep(training, {"budget.trials": 1}, learning_curve=True)
-    assert result.learning_curve
-    base, prompted, quarter, *others = result.learning_curve.points
+    first = raylm.sweep(training, {"budget.trials": 1}, learning_curve=True)
+    assert str(first).endswith("cannot tell whether more data would help, because trials 1, 2, 3 have no result.")
+    sweep = Path(first.sweep_dir)
+    curve = raylm.sweep(resume=sweep, overrides={"budget.trials": 4}).learning_curve
+    assert curve
+    assert curve.conclusion.startswith("The last doubling of the data lowered the loss by")
+    assert [point.rows for point in curve.points] == [None, None, 10, 20, 40, 40]
+
     model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
-    for point in (base, prompted):
-        file = locate_rows(Path(result.sweep_dir), with_examples=point is prompted)
-        lines = [json.loads(line) for line in file.read_text().splitlines()]
+    expected = []
+    for with_examples in (False, True):
+        lines = map(json.loads, locate_rows(sweep, with_examples=with_examples).read_text().splitlines())
         batches = [{key: torch.tensor([values]) for key, values in line.items()} for line in lines]
-        nats = sum(model(**batch, num_items_in_batch=1).loss.item() for batch in batches)
-        assert point.nll
-        assert point.nll.value == pytest.approx(nats / sum((batch["labels"] >= 0).sum() for batch in batches), rel=1e-4)
-    assert quarter.nll
-    assert (quarter.rows, quarter.nll.value) == (10, pytest.approx(result.value, rel=1e-4))
-    assert not any(point.nll for point in others)
-    assert str(result).endswith("cannot tell whether more data would help, because trials 1, 2, 3 have no result.")
+        counts = [int((batch["labels"] >= 0).sum()) for batch in batches]
+        expected.append(np.average([model(**batch).loss.item() for batch in batches], weights=counts))
+    expected += [trial.reports[-1].value for trial in read_journal(sweep).trials.values()]
+    assert [point.nll and point.nll.value for point in curve.points] == pytest.approx(expected, rel=1e-4)
     assert not (tmp_path / "mine").exists()
 
 
@@ -67,7 +81,7 @@ def test_more_facts_help(training: dict[str, Any], tmp_path: Path) -> None:
     training |= {
         "data.train": write_rows(tmp_path / "facts.jsonl", facts),
         "data.eval": write_rows(tmp_path / "questions.jsonl", facts[::2]),
-        "training.max_steps": 400,
+        "training.max_steps": 300,
     }
     result = raylm.sweep(training, learning_curve=True)
     print(result)
