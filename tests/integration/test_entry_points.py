@@ -76,7 +76,6 @@ EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps"
 EXPERTS = {"model.path": "FOLDER/experts", "training.method": "lora", "lora.expert_rank": "auto"}
 CONFIGURATIONS = {
     "sft": Configuration("answers", train_only={**EVALUATES, "training.early_stopping_patience": 9}),
-    "part": Configuration("answers", train_only={"data.train_ratio": 0.75, "data.split_seed": 5}),
     "lisa": Configuration(
         "answers", {"training.method": "lisa", "lisa": {"num_active_layers": 1, "interval_steps": 3}}
     ),
@@ -120,10 +119,13 @@ CONFIGURATIONS = {
 }
 WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
 """Divides each file of 12 rows into at least two windows."""
-for name in ("sft", "part", "dpo", "kto", "grpo", "images"):
+for name in ("sft", "dpo", "kto", "grpo", "images"):
     CONFIGURATIONS[f"{name}_windows"] = replace(
         CONFIGURATIONS[name], train_only={**CONFIGURATIONS[name].train_only, **WINDOWS}
     )
+CONFIGURATIONS["part_windows"] = Configuration(
+    "answers", train_only={**WINDOWS, "data.train_ratio": 0.75, "data.split_seed": 5}
+)
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ("train", "resume", "replay", "explain", "session"),
