@@ -50,7 +50,7 @@ def compute_data_stats(
 
     is_online: whether the rows are prompts of online training, whose rewards may use other columns.
     tasks: name -> the questions that are searched for in the training rows.
-    seed, address: `run.seed` and `cluster.address`. Near duplicates of large data are searched with Ray Data.
+    seed, address: `data.split_seed` and `cluster.address`. Near duplicates of large data are searched with Ray Data.
     Raises DataError, ModelError and ClusterError.
     """
     files = list_files(config.train)

@@ -88,7 +88,7 @@ def search_training_rows(
         stages = _list_complete_stages(run)
         config = run.find_copies(stages[-1].attempt.load_config())
         files = list_files(config.data.train, "data.train of the run")
-        with open_texts(files, config.data, seed=config.run.seed, address=address) as texts:
+        with open_texts(files, config.data, seed=config.split_seed, address=address) as texts:
             _check_unchanged(run, stages, texts)
             logger.info("%s: searching its training rows for near duplicates", run.path)
             # The records of online training name rollouts, so all its prompts count.

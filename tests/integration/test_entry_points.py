@@ -123,6 +123,9 @@ for name in ("sft", "dpo", "kto", "grpo", "images"):
     CONFIGURATIONS[f"{name}_windows"] = replace(
         CONFIGURATIONS[name], train_only={**CONFIGURATIONS[name].train_only, **WINDOWS}
     )
+CONFIGURATIONS["part_windows"] = Configuration(
+    "answers", train_only={**WINDOWS, "data.train_ratio": 0.75, "data.split_seed": 5}
+)
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ("train", "resume", "replay", "explain", "session"),

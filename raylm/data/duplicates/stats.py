@@ -31,7 +31,7 @@ def count_near_duplicates(
     files: those of data.train.
     table: their usable rows. None for the prompts of online training: all are compared, and none is held out.
     tasks: name -> questions.
-    seed, address: `run.seed` and `cluster.address`.
+    seed, address: `data.split_seed` and `cluster.address`.
     """
     others: dict[str, Sequence[ComparedRow]] = {}
     with open_texts(files, config, seed=seed, address=address) as texts:
