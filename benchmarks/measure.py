@@ -57,6 +57,7 @@ RUNS = {
     "serve_scale": "--quick",
     "serve_soak": "--minutes 4",
     "guard_cost": "",
+    "request_drift": "",
     "open_charts": "",
     "speculation": "--quick --concurrencies 1 16",
 }

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import sys
+import textwrap
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,8 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
 from raylm.errors import ConfigError, ModelError
 from raylm.utils.formatting import join_names
+
+_MAX_SHOWN_CHARACTERS = 200
 
 
 def add(commands: Commands) -> None:
@@ -48,7 +51,7 @@ def add(commands: Commands) -> None:
         "target", metavar="MODEL_OR_URL", help="hub id, folder, run directory, GGUF file, or http://… of a server"
     )
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
-    chat.add_argument("--system", help="system prompt")
+    chat.add_argument("--system", help='system prompt; "" for none (default: data.system of the run)')
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
     chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of a response")
     chat.add_argument("--api-key-file", help="file with the API key of the server")
@@ -175,8 +178,28 @@ def _chat(options: Namespace) -> None:
     args = split_models(config)[0]
     if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
+    if options.system is None:
+        chat_options["system"] = _choose_system_prompt(args.adapter or args.model)
     with raylm.serve(config) as server:
         chat_in_terminal(server.url, model=server.adapter, **chat_options)
+
+
+def _choose_system_prompt(model: str) -> str | None:
+    """Returns the system prompt of the run of a model or adapter, and reports it. Warns if the training had one whose
+    text is unknown."""
+    from raylm.data.templates.traits import digest_text
+    from raylm.models.export.input_profile import read_input_profile
+    from raylm.runs.system_prompt import read_system_prompt
+
+    system = read_system_prompt(model)
+    profile = read_input_profile(Path(model))
+    if system:
+        shown = textwrap.shorten(system, _MAX_SHOWN_CHARACTERS, placeholder=" …")
+        print(f'Using the system prompt of the run (--system "" for none): {shown}', file=sys.stderr)
+    if profile and profile.needs_system_prompt and profile.system != digest_text(system or ""):
+        kind = "another" if system else "a"
+        print(f"{model} was trained with {kind} system prompt. Pass its text with --system.", file=sys.stderr)
+    return system
 
 
 def _read_images(paths: list[str]) -> list[str]:

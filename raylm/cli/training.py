@@ -13,11 +13,10 @@ from pathlib import Path
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
-from raylm.config.load import dump_yaml, load_config, read_yaml
+from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
-from raylm.runs.run_dir import CONFIG_FILE
 from raylm.schemas import list_schemas, locate_schema
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.urls import hide_secrets
@@ -99,8 +98,6 @@ def _suggest_command(run_dir: Path, export_dir: Path) -> str:
     shown_dir = run_dir.relative_to(Path.cwd()) if run_dir.is_relative_to(Path.cwd()) else run_dir
     if has_score_head(read_json(export_dir / "config.json").get("architectures")):
         return shlex.join(["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"])
-    if system := read_yaml(run_dir / CONFIG_FILE)["data"].get("system"):
-        return shlex.join(["raylm", "chat", str(shown_dir), "--system", system])
     return shlex.join(["raylm", "chat", str(shown_dir)])
 
 

@@ -162,8 +162,9 @@ class DataConfig(BaseConfig):
     """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
     They become defaults of the exported template, so servers use them too."""
     system: str | None = None
-    """System prompt for conversations that have none, in training and evaluation. The exported model does not contain
-    it: send it with each request, as `raylm chat --system` and `raylm generate system=` do."""
+    """System prompt for conversations that have none, in training and evaluation. The exported model does not add
+    it: send it with each request, as `raylm chat RUN` and `raylm generate system=` do. A server counts the requests
+    that lack it (docs/drift.md)."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
     """Date that a chat template writes if it shows the current date, such as 2026-12-24. Default: the day of the first
     start, which resumed runs and the trials of a sweep keep."""

@@ -12,11 +12,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
+from raylm.models.export.input_profile import InputProfile
 from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
@@ -56,6 +59,8 @@ class Attempt:
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
     datasets: Sequence[DatasetRecord] = ()
+    input_profile: InputProfile | None = None
+    """What nearly all training rows have in common. None if they are not chats, and for sessions and agents."""
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
     origin: str | None = None
@@ -71,7 +76,8 @@ class Attempt:
     def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
         """Returns the attempt of a line of attempts.jsonl."""
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
-        return cls(**{**line, "datasets": datasets})
+        profile = msgspec.convert(line.get("input_profile"), InputProfile | None)
+        return cls(**{**line, "datasets": datasets, "input_profile": profile})
 
     @property
     def is_session(self) -> bool:

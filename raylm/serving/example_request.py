@@ -3,14 +3,12 @@
 import json
 import os
 import shlex
-from pathlib import Path
 from typing import Any
 
-from raylm.config.load import read_yaml
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.models.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.system_prompt import read_system_prompt
 from raylm.serving.engine_args import is_pooling
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 
@@ -37,7 +35,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        if system_prompt := _read_system_prompt(args.model):
+        if system_prompt := read_system_prompt(args.adapter or args.model):
             messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}
@@ -54,11 +52,3 @@ def _make_authorization_option(key_file: str | None) -> str:
     else:
         return ""
     return f' -H "authorization: Bearer {key}"'
-
-
-def _read_system_prompt(model: str) -> str | None:
-    """Returns the system prompt of the run that has exported a model. Its completions are worse without it."""
-    config = Path(model).parent / CONFIG_FILE
-    if not config.is_file():
-        return None
-    return read_yaml(config).get("data", {}).get("system")

@@ -12,7 +12,7 @@ from pydantic import JsonValue
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.serving.middleware.asgi import get_route
-from raylm.serving.recording.recorder import assign_id
+from raylm.serving.recording.recorder import CHAT_ROUTE, assign_id
 
 if TYPE_CHECKING:
     from fastapi import FastAPI, Request
@@ -41,15 +41,18 @@ def add_request_validation(
     *,
     supports_auto_tool_choice: bool,
     load_adapter: Callable[[JsonValue], Awaitable[None]] | None = None,
+    watch_chat: Callable[[Mapping[str, Any]], None] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
     supports_auto_tool_choice: False if only forced tool calls work.
     load_adapter: called with the `model` of each request.
+    watch_chat: called with the body of each chat completion that has passed the checks.
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
-        only_counts_tokens = get_route(raw_request.scope) not in _GENERATING_ROUTES
+        route = get_route(raw_request.scope)
+        only_counts_tokens = route not in _GENERATING_ROUTES
         allows_auto = supports_auto_tool_choice or only_counts_tokens
         invalid = find_too_many_entries(body) or check_tools(body, allows_auto) or find_costly_schema(body)
         if invalid:
@@ -58,6 +61,8 @@ def add_request_validation(
         assign_id(raw_request.scope, body)
         if load_adapter is not None:
             await load_adapter(body.get("model"))
+        if watch_chat is not None and route == CHAT_ROUTE:
+            watch_chat(body)
 
     add_json_body_hook(app, validate)
 

@@ -186,15 +186,17 @@ def export(
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
     probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
+    profile = meta.attempts[-1].input_profile if meta.attempts else None
+    trained = replace(trained, probe=probe, input_profile=profile)
     if is_quantized:
-        kept_fraction = _export_adapter(config, run, model, meta, tokenizer, probe, base)
+        kept_fraction = _export_adapter(config, run, model, meta, tokenizer, trained, base)
         return ExportResult(meta.step, None, str(run.adapter), None, kept_fraction)
     try:
         if config.method.adapter:
-            _export_adapter(config, run, model, meta, tokenizer, probe, base)
+            _export_adapter(config, run, model, meta, tokenizer, trained, base)
     finally:  # the merged model is written even if the adapter cannot be written
         written = export_and_read_back(
-            replace(trained, probe=probe),
+            trained,
             tokenizer,
             run.export,
             dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
@@ -224,13 +226,15 @@ def _export_adapter(
     model: nn.Module,
     meta: CheckpointMeta,
     tokenizer: "PreTrainedTokenizerBase",
-    probe: Probe,
+    trained: TrainedModel,
     base: "PreTrainedModel | None",
 ) -> float | None:
     """Writes the adapter, and returns the fraction of the training's change that it keeps."""
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
-        kept_fraction = read_back_adapter(probe, base, scratch, str(run.adapter))
+        kept_fraction = read_back_adapter(trained.probe, base, scratch, str(run.adapter))
+        if trained.input_profile:
+            trained.input_profile.write(scratch)
     write_model_card(config, run, run.adapter, meta)
     return kept_fraction
 

@@ -22,6 +22,7 @@ from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
 from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
+from raylm.models.export.input_profile import InputProfile
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import (
     Attempt,
@@ -194,6 +195,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
         fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
         datasets=tuple(_describe_datasets(data.prepared)),
+        input_profile=_build_input_profile(config.rollout, data.prepared),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
 
@@ -202,6 +204,12 @@ def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
     for index, source in enumerate(prepared.report.sources):
         num_rows = source.used if prepared.is_fully_read else None
         yield DatasetRecord(source.path, num_rows, prepared.dataset.digest_source(index)[:16])
+
+
+def _build_input_profile(rollout: RolloutConfig | None, prepared: PreparedData) -> InputProfile | None:
+    if rollout and rollout.is_multi_turn:  # an agent or environment adds its own tools and messages to the rows
+        return None
+    return prepared.report.inputs.build_profile(prepared.report.used, is_sample=not prepared.is_fully_read)
 
 
 def _make_job(

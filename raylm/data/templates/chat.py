@@ -10,11 +10,20 @@ from typing import TYPE_CHECKING, Any
 from raylm.data.schema import RowProblem
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.dropped_text import find_dropped, mark_texts
-from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer
+from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
 from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.data.templates.traits import (
+    THINKING_VARIABLES,
+    ChatTraits,
+    TemplateDefaults,
+    digest_text,
+    digest_tools,
+    find_defaults,
+)
+from raylm.models.export.input_profile import ON
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -80,14 +89,33 @@ class ChatTemplate:
     @cached_property
     def variables(self) -> frozenset[str]:
         """Variables that users can set, such as `enable_thinking`. Presets have none."""
-        from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
-
         self.get_end_tokens()  # raises ModelError if the template is not valid Jinja
         if self._source:
             return frozenset()
         sources = [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
-        names = frozenset().union(*map(_get_template_variables, sources))
-        return names - {"messages", "tools", "documents", "add_generation_prompt", *self._tokenizer.special_tokens_map}
+        return frozenset().union(*map(list_variables, sources)).difference(self._tokenizer.special_tokens_map)
+
+    def find_traits(self, conversation: Mapping[str, Any]) -> ChatTraits:
+        """Returns the traits of a conversation or prompt that this template has rendered."""
+        defaults = self._defaults
+        messages = conversation["messages"]
+        system = digest_text(messages[0]["content"]) if messages[0]["role"] == "system" else defaults.system
+        tools = digest_tools(conversation.get("tools")) if defaults.shows_tools else None
+        variables = defaults.digest_variables(conversation.get("chat_template_kwargs") or {})
+        for name in THINKING_VARIABLES:
+            # A turn that may think and does not is trained with an empty block, like one that must not think.
+            if variables.get(name) == ON and self._lacks_thinking(messages[-1]):
+                del variables[name]
+        return ChatTraits(system, system == defaults.system, tools, variables)
+
+    @cached_property
+    def _defaults(self) -> TemplateDefaults:
+        return find_defaults(self.to_jinja())
+
+    def _lacks_thinking(self, message: Mapping[str, Any]) -> bool:
+        if message["role"] != "assistant" or message.get("reasoning"):
+            return False
+        return not split_reasoning(message["content"], self.reasoning_markers).reasoning
 
     @cached_property
     def reasoning_markers(self) -> tuple[ReasoningMarkers, ...]:

@@ -102,6 +102,13 @@ class JinjaRenderer:
             raise RowProblem(f"{self._name} fails: {type(error).__name__}: {first_line(error)}.") from None
 
 
+def list_variables(source: str) -> frozenset[str]:
+    """Returns the variables of a valid template, except those that every rendering sets. Special tokens are included."""
+    from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
+
+    return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}
+
+
 def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
     served = {key: value for key, value in message.items() if key not in ("train", "images", "prefill", "is_cut")}

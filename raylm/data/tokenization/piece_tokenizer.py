@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from ray import ObjectRef
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 19
-"""Part of the cache keys. Increase it with every change after which rows have other tokens."""
+TOKENS_VERSION = 20
+"""Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
 
 
 @dataclass(frozen=True, slots=True)

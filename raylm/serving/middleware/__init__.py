@@ -13,5 +13,6 @@
 
 The stages share data in three ways. Stage 2 puts the name of the API key and its consent to recording into the ASGI
 scope. Stage 4 sends token counts back to stage 2 as ASGI messages of a custom type (both in asgi.py). Stage 5 reads the
-token ids from a context variable of stage 4.
+token ids from a context variable of stage 4. Stage 7 leaves a function there that compares a chat with the training
+rows (../drift/) when it reaches the engine.
 """

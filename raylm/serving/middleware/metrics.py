@@ -1,4 +1,4 @@
-"""Server metrics that Ray exports from every node: requests by status, and tokens by key and model.
+"""Server metrics that Ray exports from every node: requests by status, tokens by key and model, and drift.
 
 A scrape of `/metrics` behind a load balancer reaches only one of several replicas. Ray's metrics agents export all of
 them. engines/engine_hooks.py exports vLLM's own metrics in the same way.
@@ -23,3 +23,11 @@ def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
                 tokens.inc(num_tokens, tags={"kind": kind, "key": key, "model": request["model"]})
 
     return count
+
+
+def make_drift_counter() -> Callable[[str, str], None]:
+    """Returns a function that counts one request that differs from the training, from its model and the reason."""
+    from ray.serve.metrics import Counter
+
+    requests = Counter("raylm_drift_requests", "Chat requests that differ from the training rows.", ("model", "reason"))
+    return lambda model, reason: requests.inc(tags={"model": model, "reason": reason})
