@@ -78,14 +78,15 @@ async def measure(profile: InputProfile | None, body: dict[str, Any], num_rounds
             monitor.watch(body)
             if request.on_first_request:  # as in `track_engine_requests`
                 request.on_first_request(request.model, state)
+        await asyncio.sleep(1.1)  # the counts of a second are passed to Ray together
         rounds.append((time.thread_time() - start) / num_requests * 1e6)
     return min(rounds)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--requests", type=int, default=5000, help="requests in a round")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--requests", type=int, default=1000, help="requests in a round of one second")
     options = parser.parse_args()
     results = {}
     with connect_to_ray(None, num_cpus=1):  # without Ray, its metrics record nothing

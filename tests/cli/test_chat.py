@@ -4,7 +4,7 @@ import json
 import shutil
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +17,9 @@ from raylm.cli import main
 from raylm.cli.chat import chat_in_terminal
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
+from raylm.data.templates.traits import digest_text
 from raylm.errors import ServingError
+from raylm.models.export.input_profile import InputProfile
 from raylm.serving.client import connect_to_server
 from tests.tiny import CHATML
 
@@ -120,6 +122,28 @@ def test_a_chat_needs_a_template_before_a_model_loads(
     assert main(["chat", str(mute), "hello", f"engine.chat_template={tmp_path}/t.jinja"]) == 0
     assert main(["chat", str(tiny_model_dir), "hello"]) == 0
     assert [config.engine for config in started] == [{"chat_template": f"{tmp_path}/t.jinja"}, {}]
+
+
+def test_a_chat_has_the_system_prompt_of_its_run_unless_another_is_given(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def chat(model: Path, *options: str) -> tuple[list[str], str]:
+        assert main(["chat", str(model), "hello", *options]) == 0
+        return [message["content"] for message in ASKED.pop()["messages"][:-1]], capsys.readouterr().err
+
+    run = tmp_path / "sweep/trial"
+    InputProfile(1, system=digest_text("42")).write(shutil.copytree(tiny_model_dir, run / "export"))
+    (run / "config.yaml").write_text("data: {system: '42'}")
+    (run.parent / "best").symlink_to(run)
+    copy = shutil.copytree(run / "export", run / "copy")
+    with listing("tiny") as url:
+        monkeypatch.setattr("raylm.serve", lambda _: nullcontext(SimpleNamespace(url=url, adapter=None)))
+        expected = (["42"], 'Using the system prompt of the run (--system "" for none): 42\n')
+        assert chat(run) == chat(run / "export") == chat(run.parent) == expected
+        assert chat(tiny_model_dir, "--adapter", str(run / "adapter")) == expected
+        assert chat(run, "--system", "Be brief.") == (["Be brief."], "")
+        assert chat(run, "--system", "") == chat(tiny_model_dir) == ([], "")
+        assert chat(copy) == ([], f"{copy} was trained with a system prompt. Pass its text with --system.\n")
 
 
 def test_images_belong_to_one_message(tmp_path: Path) -> None:

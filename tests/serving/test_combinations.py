@@ -53,7 +53,7 @@ import json
 def clean(record):
     return json.loads(json.dumps(record).replace("ann@example.org", "[mail]"))
 """
-OPERATIONS = ("serve", "verify", "record", "evaluate")
+OPERATIONS = ("serve", "verify", "record", "evaluate", "drift")
 INT4_REFUSALS = dict.fromkeys(OPERATIONS, "a CPU with AVX-512") if cpu_lacks("avx512f") else {}
 
 
@@ -293,7 +293,36 @@ def check_evaluate(cell: Cell) -> None:
     assert accuracies == {run: float(run == cell.model.run) for run in COMPLETIONS}
 
 
-CHECKS = {"serve": check_serve, "verify": check_verify, "record": check_record, "evaluate": check_evaluate}
+def check_drift(cell: Cell) -> None:
+    """A chat with a system prompt, which no run has had, is counted once, also if it is streamed."""
+    client = cell.client()
+
+    def count() -> int:
+        counts = client.get("/drift", cast_to=dict[str, Any])["data"]
+        key = (cell.served_name, "added_system_prompt")
+        return sum(entry["count"] for entry in counts if (entry["model"], entry["reason"]) == key)
+
+    before = count()
+    if cell.name == "embeddings":
+        client.embeddings.create(model=cell.served_name, input="hello", timeout=120)
+        assert count() == 0
+        return
+    cell.chat("hello", store=False, max_tokens=1)
+    assert count() == before
+    messages: list[Any] = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "hello"}]
+    options: dict[str, Any] = {"model": cell.served_name, "messages": messages, "max_tokens": 1, "store": False}
+    client.chat.completions.create(**options, timeout=120)
+    list(client.chat.completions.create(**options, stream=True, timeout=120))
+    assert count() == before + 2
+
+
+CHECKS = {
+    "serve": check_serve,
+    "verify": check_verify,
+    "record": check_record,
+    "evaluate": check_evaluate,
+    "drift": check_drift,
+}
 
 
 def list_cells() -> Iterator[Any]:

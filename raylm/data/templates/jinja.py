@@ -103,7 +103,7 @@ class JinjaRenderer:
 
 
 def list_variables(source: str) -> frozenset[str]:
-    """Returns the variables of a valid template, except those that every rendering sets. Special tokens are included."""
+    """Returns the variables of a valid template, including special tokens, except those of a chat such as `tools`."""
     from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
 
     return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}

@@ -120,8 +120,9 @@ def _compare_variables(trained: Mapping[str, str], requested: Mapping[str, str])
         value = requested.get(name, digest)
         if value == digest:
             continue
-        if name in THINKING_VARIABLES and digest in _STATES and value in _STATES:
-            texts.setdefault("thinking", f"with thinking {_STATES[digest]}; this request has it {_STATES[value]}")
+        if name in THINKING_VARIABLES:
+            before, now = (_STATES.get(state, "at its default") for state in (digest, value))
+            texts.setdefault("thinking", f"with thinking {before}; this request has it {now}")
         else:
             texts.setdefault("template_variable", f"with another value of {name} than this request has")
     return map(RequestDifference._make, texts.items())
