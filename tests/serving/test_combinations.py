@@ -298,7 +298,8 @@ def check_drift(cell: Cell) -> None:
     client = cell.client()
 
     def count() -> int:
-        counts = client.get("/drift", cast_to=dict[str, Any])["data"]
+        headers = {"authorization": f"Bearer {KEY}"}
+        counts = httpx.get(f"{cell.url}/v1/drift", headers=headers, timeout=60, **PLAIN).json()["data"]
         key = (cell.served_name, "added_system_prompt")
         return sum(entry["count"] for entry in counts if (entry["model"], entry["reason"]) == key)
 
