@@ -117,6 +117,9 @@ class EvaluateConfig(ActorPlacementConfig):
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
+    find_near_duplicates: bool = True
+    """If a model is a run, read its training data again, and also report results without the rows that nearly repeat a
+    training row."""
     limit: int | None = Field(default=None, ge=1)
     """Maximum number of rows per task or dataset. They are spread evenly over the file."""
     output: Location = "runs/evals"

@@ -24,7 +24,6 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.split import HELD_OUT
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
@@ -68,7 +67,7 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
@@ -207,7 +206,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         if likelihood_jobs:
             _score_all(config, likelihood_jobs)
         for name, path in names.items():
-            if not is_server_url(path) and (run := find_run(path)):
+            if config.find_near_duplicates and not is_server_url(path) and (run := find_run(path)):
                 _search_run(config, run, folders[name], jobs)
     return compare_folders(folders, config.metrics, [job.name for job in jobs])
 
@@ -245,7 +244,7 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if is_current_run_config(path)]
     data_config = RunDir(files[0].parent).find_copies(load_config(TrainConfig, files[0])).data if files else None
     if data_config and not data_config.eval and not config.rewards:
-        held_out = files[0].parent / HELD_OUT
+        held_out = files[0].parent / HELD_OUT_FILE
         if held_out.is_file():
             return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
     if data_config is None or not data_config.eval:

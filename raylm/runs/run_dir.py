@@ -40,6 +40,8 @@ CONFIG_FILE = "config.yaml"
 SUMMARY_FILE = "data.json"
 EVAL_SUMMARY_FILE = "data-eval.json"
 """Files with the counts of the training rows, and of the evaluation rows."""
+HELD_OUT_FILE = "held-out.jsonl"
+"""File with the rows of `data.eval_ratio`, for `raylm evaluate`."""
 REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
@@ -145,6 +147,7 @@ _NAMES = (
     CONFIG_FILE,
     EVAL_SUMMARY_FILE,
     EVENTS_FILE,
+    HELD_OUT_FILE,
     METRICS_FILE,
     PIECES_FILE,
     REJECTED_EVAL_FILE,

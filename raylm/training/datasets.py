@@ -24,7 +24,7 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
 from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, fingerprint_content
-from raylm.runs.run_dir import EVAL_SUMMARY_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
+from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
 from raylm.training.fingerprint import fingerprint_reference_adapter, quantizes_experts
 from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import StepCounter, estimate_order, get_packing_options, plan_evaluation, plan_order
@@ -116,7 +116,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     eval_table = window.take(held_out.find(window))
     logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
     if config.objective.spec.row_kind == SUPERVISED:
-        write_held_out(eval_table, folder, digest_pieces(dataset.pieces))
+        write_held_out(eval_table, folder / HELD_OUT_FILE, digest_pieces(dataset.pieces))
     return _add_evaluation(config, data, eval_table, np.zeros(len(eval_table.lengths), np.int32))
 
 

@@ -17,11 +17,9 @@ from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.utils.files import write_atomically
 
-HELD_OUT = "held-out.jsonl"
-"""File in the run directory with evaluation rows, for `raylm evaluate`."""
 ORIGIN = "origin"
-"""Key of a row of HELD_OUT with its HeldOutOrigin."""
-_MAX_ROWS = 1000
+"""Key of a stored evaluation row with its HeldOutOrigin."""
+MAX_STORED_SEQUENCES = 1000
 _ENOUGH_ROWS = 10_000
 """Number of evaluation rows above which a window gives no more than its own part."""
 
@@ -103,20 +101,19 @@ def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
     return is_selected
 
 
-def write_held_out(table: TokenTable, folder: Path, data_digest: str) -> None:
-    """Writes at most 1,000 sequences to HELD_OUT, as tokens and labels, which `data` accepts.
+def write_held_out(table: TokenTable, file: Path, data_digest: str | None) -> None:
+    """Writes at most MAX_STORED_SEQUENCES sequences as JSON Lines with tokens and labels, which `data` accepts.
 
-    data_digest: `digest_pieces` of the training data.
+    data_digest: `digest_pieces` of the training data, or None if the rows are from other data.
     """
-    sequences = gather_sequences(
-        table, np.linspace(0, len(table.rows) - 1, min(len(table.rows), _MAX_ROWS)).astype(int)
-    )
-    origins = (HeldOutOrigin(data_digest[:16], int(row["file"]), int(row["index"])) for row in sequences.rows)
-    rows = (
-        {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist(), ORIGIN: str(origin)}
-        for ids, mask, origin in zip(sequences.input_ids, sequences.loss_masks, origins, strict=True)
-    )
-    file = folder / HELD_OUT
-    text = "".join(json.dumps(row) + "\n" for row in rows)
+    count = min(len(table.rows), MAX_STORED_SEQUENCES)
+    sequences = gather_sequences(table, np.linspace(0, len(table.rows) - 1, count).astype(int))
+    lines = []
+    for ids, mask, position in zip(sequences.input_ids, sequences.loss_masks, sequences.rows, strict=True):
+        row = {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
+        if data_digest:
+            row[ORIGIN] = str(HeldOutOrigin(data_digest[:16], int(position["file"]), int(position["index"])))
+        lines.append(json.dumps(row) + "\n")
+    text = "".join(lines)
     if not file.is_file() or file.read_text() != text:  # `raylm evaluate` would take a new file for other data
         write_atomically(file, text)

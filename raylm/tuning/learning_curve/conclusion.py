@@ -8,6 +8,7 @@ the test must also pass with each of them.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from raylm.data.duplicates.search import NearDuplicates
 from raylm.evaluation.statistics import METRICS, Difference, Estimate, Line, compare_paired, estimate_metric
 from raylm.evaluation.verdicts import Verdict, decide_verdict
 from raylm.utils.formatting import format_count
@@ -27,6 +28,7 @@ class Measurement:
     rows, steps: different rows that it was trained on, and its steps.
     lines: results of `raylm evaluate`. Empty if there is a problem.
     problem: why it has no results, as a clause.
+    near_duplicates: the held-out rows that nearly repeat one of its training rows, if they were searched for.
     """
 
     name: str
@@ -35,6 +37,7 @@ class Measurement:
     steps: int | None = None
     lines: Sequence[Line] = ()
     problem: str = ""
+    near_duplicates: NearDuplicates | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +265,8 @@ def _list_notes(comparison: _Comparison, num_skipped: int) -> list[str]:
     notes = [f'No result for "{model.name}": {model.problem}.' for model in models.models if model.problem]
     if num_skipped:
         notes.append(f"Not compared, because not every model has a score: {format_count(num_skipped, 'row')}.")
+    if (duplicates := models.full.near_duplicates) and duplicates.ids:
+        notes.append(f"{duplicates.describe('a training row')}, which flatters the trials.")
     if models.full.lines and models.full.lines == models.reseeded.lines:
         notes.append("Both seeds gave the same model, so they do not show the noise of the training.")
     has_more_steps = (models.full.steps or 0) >= _MIN_GROWTH * (models.half.steps or 0)

@@ -4,7 +4,6 @@ They are stored as tokens and labels, so every model gets exactly the sequences 
 formats and templates of the datasets. The cost: rows with images are not supported.
 """
 
-import json
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,9 +14,10 @@ import numpy as np
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.train import TrainConfig
+from raylm.data.batching.split import MAX_STORED_SEQUENCES, write_held_out
 from raylm.data.cache import compute_key
-from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import TokenTable, gather_sequences
+from raylm.data.sources.pieces import digest_pieces
+from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.folder import read_config_json
 from raylm.training.resolve import ResolvedRun
@@ -31,8 +31,6 @@ logger = logging.getLogger(__name__)
 
 EVALUATION_FOLDER = "evaluation"
 """Folder of the sweep with the held-out rows, and the scores of each model."""
-MAX_STORED_ROWS = 1000
-"""Maximum number of sequences that are scored, as for the held-out rows of a run."""
 _RECORD_FILE = "stored-rows.json"
 
 
@@ -74,10 +72,12 @@ def store_rows(sweep_dir: Path, resolved: ResolvedRun, parts: Sequence["Prepared
             raise DataError("the data of the learning curve", problem, "Restore them, or choose another dir.")
         return
     _check_run(resolved, full, table)
-    _write_rows(table, locate_rows(sweep_dir, with_examples=False))
+    (sweep_dir / EVALUATION_FOLDER).mkdir(exist_ok=True)
+    data_digest = digest_pieces(full.dataset.pieces) if full.held_out else None
+    write_held_out(table, locate_rows(sweep_dir, with_examples=False), data_digest)
     prompting_problem = ""
     try:
-        _write_rows(add_examples(resolved, table, parts[0]), locate_rows(sweep_dir, with_examples=True))
+        write_held_out(add_examples(resolved, table, parts[0]), locate_rows(sweep_dir, with_examples=True), None)
     except CannotPrompt as problem:
         prompting_problem = str(problem)
         logger.warning("The base model will not be measured with examples in its prompt: %s.", problem)
@@ -96,21 +96,11 @@ def read_stored_rows(sweep_dir: Path) -> StoredRows:
 
 
 def _limit_rows(table: TokenTable) -> TokenTable:
-    """Returns at most MAX_STORED_ROWS sequences, of rows that are spread evenly over the table."""
+    """Returns at most MAX_STORED_SEQUENCES sequences, of rows that are spread evenly over the table."""
     rows = np.unique(table.rows)
-    count = max(1, min(len(rows), MAX_STORED_ROWS * len(rows) // len(table.rows)))
+    count = max(1, min(len(rows), MAX_STORED_SEQUENCES * len(rows) // len(table.rows)))
     is_kept = np.isin(table.rows, rows[np.arange(count) * len(rows) // count])
-    return table.take(np.flatnonzero(is_kept)[:MAX_STORED_ROWS])
-
-
-def _write_rows(table: TokenTable, file: Path) -> None:
-    sequences = gather_sequences(table, np.arange(len(table.rows)))
-    rows = (
-        {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
-        for ids, mask in zip(sequences.input_ids, sequences.loss_masks, strict=True)
-    )
-    file.parent.mkdir(exist_ok=True)
-    write_atomically(file, "".join(json.dumps(row) + "\n" for row in rows))
+    return table.take(np.flatnonzero(is_kept)[:MAX_STORED_SEQUENCES])
 
 
 def _check_run(resolved: ResolvedRun, data: "PreparedData", held_out: TokenTable) -> None:

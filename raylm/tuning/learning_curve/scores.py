@@ -8,6 +8,8 @@ import numpy as np
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.train import TrainConfig
+from raylm.data.duplicates.datasets import make_row_keys
+from raylm.evaluation.duplicates import read_near_duplicates
 from raylm.evaluation.report import read_results
 from raylm.evaluation.run import derive_folder_name, run_evaluation
 from raylm.runs.row_log import read_trained_rows
@@ -20,6 +22,7 @@ from raylm.tuning.trial_configs import locate_trial
 
 _TASK = "held-out"
 _TRIAL_NAMES = ("a quarter", "a half", "all rows", "all rows, other seed")
+_FULL_TRIAL = _TRIAL_NAMES.index("all rows")
 
 
 def measure_models(sweep_dir: Path, training: TrainConfig, state: SweepState, *, may_score: bool) -> Measurements:
@@ -57,6 +60,8 @@ class _Scorer:
             model=model,
             data=(EvalSourceConfig(path=str(rows), name=_TASK),),
             sample_completions=0,
+            # The rows of data.eval are stored without their origin, so their text is unknown.
+            find_near_duplicates=measurement.trial == _FULL_TRIAL and not self.training.data.eval,
             output=str(output),
             precision="fp32" if self.training.training.precision == "fp32" else "auto",
             overwrite=True,  # only results that are no longer valid, as after `raylm export` of a trial
@@ -70,7 +75,8 @@ class _Scorer:
         results = output / derive_folder_name(model)
         if not (results / f"{_TASK}.jsonl").is_file():
             return replace(measurement, problem="it has not been scored")
-        return replace(measurement, lines=read_results(results, [_TASK])[_TASK])
+        lines = read_results(results, [_TASK])[_TASK]
+        return replace(measurement, lines=lines, near_duplicates=read_near_duplicates(results).get(_TASK))
 
 
 def _measure_trial(scorer: _Scorer, state: SweepState, number: int) -> Measurement:
@@ -86,5 +92,5 @@ def _measure_trial(scorer: _Scorer, state: SweepState, number: int) -> Measureme
     steps = int(run.exported_step.read_text())
     records = read_trained_rows(run)
     rows = records["row"][records["step"] <= steps]
-    num_rows = len(np.unique(rows["file"].astype(np.uint64) << np.uint64(32) | rows["index"]))
+    num_rows = len(np.unique(make_row_keys(rows["file"], rows["index"])))
     return scorer.score(replace(measurement, rows=num_rows, steps=steps), str(run.export), "trials")

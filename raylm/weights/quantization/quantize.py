@@ -22,7 +22,6 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import is_current_run_config, load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.split import HELD_OUT
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
@@ -43,7 +42,7 @@ from raylm.models.load import build_meta_model, check_not_quantized, load_for_sh
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.ray_jobs import warn_about_job_files
@@ -217,8 +216,8 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
     if run is None:
         return DataConfig(train=data) if data else None
     data_config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE)).data
-    if not data_config.eval and (run.path / HELD_OUT).is_file():
-        data_config = data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT)),)})
+    if not data_config.eval and (run.path / HELD_OUT_FILE).is_file():
+        data_config = data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT_FILE)),)})
     if data:
         data_config = data_config.model_copy(
             update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None}
