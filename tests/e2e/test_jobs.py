@@ -239,8 +239,19 @@ def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
 
 
 def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """With two workers per trial. The base has no `run.dir`, so it has the default, which is relative. A second job
-    resumes the sweep with a larger budget."""
+    """The base has no `run.dir`, so it has the default, which is relative."""
+    file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))
+    folder = tmp_path / "sweep"
+    assert result_of(submit("sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}
+    assert [report.step for report in read_journal(folder).trials[0].reports] == [3, 6, 9, 12]
+    assert load_config(TrainConfig, folder / "best.yaml").data.train[0].path == "train.json"
+    assert not list_files_with_job_paths(folder)
+
+
+@pytest.mark.slow
+def test_a_sweep_with_two_workers_continues_in_a_job_with_a_larger_budget(
+    submit: Submit, tiny_model_dir: Path, tmp_path: Path
+) -> None:
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"), max_concurrent_trials=1)
     folder = tmp_path / "sweep"
     first = result_of(submit("sweep", str(file), "budget.trials=1", "resources.num_workers=2", "--json"))

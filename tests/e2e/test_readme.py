@@ -1,6 +1,5 @@
 """Commands in the documentation: their settings are valid together, their files and options exist."""
 
-import csv
 import os
 import re
 import shlex
@@ -80,9 +79,7 @@ def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) ->
         file.write_text(_shorten(file.read_text()))
     tools = tmp_path / "examples/alignment/tools.yaml"  # its prompts have more tokens with the tiny vocabulary
     tools.write_text(re.sub(r"max_seq_len: \d+", "max_seq_len: 2048", tools.read_text()))
-    with (tmp_path / "tickets.csv").open("w", newline="") as file:
-        rows = [(number, f"Where is order {number}?", "It arrives on Friday.") for number in range(200)]
-        csv.writer(file).writerows([("ticket_id", "customer_message", "agent_reply"), *rows])
+    shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
     _write_files(ROOT / page, tmp_path)
     if page == "docs/evaluation.md":  # this page continues README.md
         subprocess.run([sys.executable, "-m", "raylm.cli", "train", "examples/tiny.yaml"], cwd=tmp_path, check=True)

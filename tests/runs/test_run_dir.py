@@ -29,7 +29,7 @@ def _open(run_dir: Path | str, *overrides: str) -> RunDir:
 def _finished_run(path: Path) -> RunDir:
     """Creates a run directory with all kinds of files that a run writes, and with files of the user."""
     run = _open(path)
-    for name in ("data.json", "metrics.jsonl", "ray/state", ".report.html.4711"):
+    for name in ("data.json", "held-out.jsonl", "metrics.jsonl", "ray/state", ".report.html.4711"):
         (path / name).parent.mkdir(exist_ok=True)
         (path / name).write_text("{}")
     for folder in (run.checkpoints / "step-00000002", run.checkpoints / ".step-00000004.token", run.export):

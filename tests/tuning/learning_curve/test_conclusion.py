@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from raylm.data.duplicates.search import NearDuplicates
 from raylm.tuning.learning_curve.conclusion import conclude
 from tests.tuning.learning_curve.support import with_accuracies, with_losses
 
@@ -94,6 +95,8 @@ def test_notes_name_what_the_sentence_does_not_show() -> None:
     same_seeds, more_steps = conclude(replace(models, half=replace(models.half, steps=20))).notes
     assert same_seeds.startswith("Both seeds gave the same model")
     assert "training.max_steps=40" in more_steps
+    leaky = replace(models.full, near_duplicates=NearDuplicates(1000, [3, 4]))
+    assert conclude(replace(models, full=leaky)).notes[0].startswith("2 of 1,000 rows nearly repeat a training row")
 
 
 def test_all_models_are_compared_on_the_same_rows() -> None:

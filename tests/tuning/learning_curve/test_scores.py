@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 
 import raylm
+from raylm.data.duplicates.search import NearDuplicates
+from raylm.evaluation.duplicates import DUPLICATES_FILE, read_near_duplicates
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
@@ -71,6 +73,8 @@ def test_all_models_are_scored_like_the_references(
     expected += [trial.reports[-1].value for trial in read_journal(sweep).trials.values()]
     assert [point.nll and point.nll.value for point in curve.points] == pytest.approx(expected, rel=1e-4)
     assert not (tmp_path / "mine").exists()
+    (searched,) = sweep.glob(f"evaluation/*/*/{DUPLICATES_FILE}")
+    assert read_near_duplicates(searched.parent) == {"held-out": NearDuplicates(num_rows=10)}
 
 
 @pytest.mark.slow
