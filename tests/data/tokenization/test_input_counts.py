@@ -61,7 +61,7 @@ def test_a_row_counts_with_the_weight_of_its_dataset(weight: float, system: str 
 
 
 def test_rows_to_which_no_template_is_applied_have_no_profile() -> None:
-    rendered = {"prompt": "<|im_start|>user\nhello<|im_end|>\n<|im_start|>assistant\n", "completion": "yes"}
+    rendered = {"prompt": "<|im_start|>user\nhello<|im_end|>\n<|im_start|>assistant\n", "response": "yes"}
     assert profile_rows([{"text": "hello world"}], system=SYSTEM) is None
     assert profile_rows([rendered], system=SYSTEM) is None
     assert profile_rows([PLAIN, {"text": "hello world"}]) is None
