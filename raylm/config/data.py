@@ -157,7 +157,8 @@ class DataConfig(BaseConfig):
     `data.split_seed`. 0 disables evaluation. Cannot be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the training rows of each dataset that is trained on. Unlike `data.sample`, it does not change the
-    evaluation rows. The rows of a smaller fraction are among those of a larger one."""
+    evaluation rows. The rows of a smaller fraction are among those of a larger one. Reports count the rows and tokens
+    before it applies."""
     split_seed: Annotated[int, Field(ge=0, lt=2**31)] | None = None
     """Seed that selects the rows of `data.sample`, `data.eval_ratio` and `data.train_ratio`, and those of each window.
     Default: `run.seed`. Set it to compare runs with different seeds on the same rows."""

@@ -21,6 +21,7 @@ from raylm.data.sources.resolve import count_unused_records, list_files
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.errors import RaylmError
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
@@ -31,7 +32,7 @@ def compute_data_stats(
     source: TokenizerSource,
     *,
     is_online: bool = False,
-    tasks: Mapping[str, Sequence[ComparedRow]] | None = None,
+    tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     seed: int = 0,
     address: str | None = None,
 ) -> dict[str, Any]:
@@ -49,9 +50,9 @@ def compute_data_stats(
     unused_records: number of recorded completions without a row, by reason, if there are any.
 
     is_online: whether the rows are prompts of online training, whose rewards may use other columns.
-    tasks: name -> the questions that are searched for in the training rows.
+    tasks: name -> the questions that are searched for in the training rows, or the error of reading them.
     seed, address: `data.split_seed` and `cluster.address`. Near duplicates of large data are searched with Ray Data.
-    Raises DataError, ModelError and ClusterError.
+    Raises DataError and ModelError.
     """
     files = list_files(config.train)
     row_tokenizer = build_row_tokenizer(files, config, source)

@@ -208,19 +208,25 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         for name, path in names.items():
             if config.find_near_duplicates and not is_server_url(path) and (run := find_run(path)):
                 _search_run(config, run, folders[name], jobs)
-    return compare_folders(folders, config.metrics, [job.name for job in jobs])
+    tasks = [job.name for job in jobs]
+    return compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
 
 
 def compare_folders(
-    folders: Mapping[str, Path], metrics: Sequence[str] = (), tasks: Sequence[str] = ()
+    folders: Mapping[str, Path],
+    metrics: Sequence[str] = (),
+    tasks: Sequence[str] = (),
+    *,
+    uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
     """Compares results without loading a model, and writes the HTML report into the last folder. Raises DataError.
 
     folders: model -> its folder, the new model last.
+    uses_near_duplicates: whether the near duplicates that are stored in the folders count.
     """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     results = summarize_results(models, metrics)
-    duplicates = summarize_without_duplicates(folders, models, results, metrics)
+    duplicates = summarize_without_duplicates(folders if uses_near_duplicates else {}, models, results, metrics)
     report = write_evaluation_report(list(folders.values())[-1], results, models, duplicates)
     paths = {name: str(folder) for name, folder in folders.items()}
     unused = find_unused(models)
@@ -304,10 +310,12 @@ def _read_jobs(config: EvaluateConfig) -> list[_Job]:
 def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[_Job]) -> None:
     """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
     files = [file for job in jobs if job.task is None for file in job.files]
-    tasks = {
-        job.name: convert_questions(job.rows) if job.task else convert_rows(job.rows, files, config.role_map)
-        for job in jobs
-    }
+    tasks = {}
+    for job in jobs:
+        if job.task:
+            tasks[job.name] = convert_questions(job.rows, has_template=job.task.data not in config.data)
+        else:
+            tasks[job.name] = convert_rows(job.rows, files, config.role_map)
     store_near_duplicates(run, folder, tasks, config.cluster_address)
 
 

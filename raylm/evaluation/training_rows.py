@@ -32,10 +32,15 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class EvaluatedRows:
-    """The rows of a task or dataset. origins: for held-out rows, which are stored as tokens, id -> position."""
+    """The rows of a task or dataset.
+
+    origins: for held-out rows, which are stored as tokens, id -> position.
+    has_template: whether the rows are the questions of a declared task.
+    """
 
     rows: list[ComparedRow]
     origins: dict[int, HeldOutOrigin]
+    has_template: bool = False
 
 
 def find_run(model: str) -> RunDir | None:
@@ -45,24 +50,29 @@ def find_run(model: str) -> RunDir | None:
     return next((RunDir(folder) for folder in folders if (folder / RUN_MARKER).is_file()), None)
 
 
-def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow]]:
-    """Returns all questions of each task of a training, whatever its `limit` is. Raises RaylmError."""
-    rows = {}
+def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
+    """Returns all questions of each task of a training, whatever its `limit` is, or the error of reading them. Raises
+    RaylmError for an unknown task."""
+    rows: dict[str, list[ComparedRow] | RaylmError] = {}
     for name, task in load_tasks(config.tasks, folder=config.task_data).items():
-        _, _, questions = read_task(name, task, config.task_data, None)
-        rows[name] = convert_questions(questions).rows
+        try:
+            _, _, questions = read_task(name, task, config.task_data, None)
+        except RaylmError as error:
+            rows[name] = error
+        else:
+            rows[name] = convert_questions(questions).rows
     return rows
 
 
-def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
-    """Returns the questions of a task as rows that can be searched for."""
+def convert_questions(questions: Sequence[Question], *, has_template: bool = True) -> EvaluatedRows:
+    """Returns the questions of a task as rows that can be searched for. has_template: see EvaluatedRows."""
     rows = []
     for question in questions:
         prompt = question.prompts[0]
         text = prompt if isinstance(prompt, str) else join_user_messages(prompt)
         answer = question.choices[question.expected]
         rows.append(ComparedRow(question.id, f"question {question.id}", RowText(text, answer)))
-    return EvaluatedRows(rows, {})
+    return EvaluatedRows(rows, {}, has_template)
 
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
@@ -93,10 +103,10 @@ def search_training_rows(
             logger.info("%s: searching its training rows for near duplicates", run.path)
             # The records of online training name rollouts, so all its prompts count.
             keys = None if config.objective.is_online else _read_trained_keys(run)
-            search = DuplicateSearch(texts, [task.rows for task in tasks.values() if not task.origins])
+            search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
             return {name: _search_task(search, texts, task, keys) for name, task in tasks.items()}
     except RaylmError as error:
-        return dict.fromkeys(tasks, NearDuplicates(problem=f"{error.where}: {error.problem}"))
+        return dict.fromkeys(tasks, NearDuplicates.from_error(error))
     except OSError as error:
         return dict.fromkeys(tasks, NearDuplicates(problem=f"{error}."))
 

@@ -88,7 +88,9 @@ class SweepResult(ReadableResult):
         rows = [("sweep", self.sweep_dir), ("trials", states), ("results", self.results)]
         if self.report:
             rows.append(("report", self.report))
-        if self.best is not None and not self.learning_curve:
+        if self.best is not None and self.learning_curve:
+            rows.append(("best", f"trial {self.best}, by {self.metric}"))
+        elif self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
             rows.append(("train it again", f"raylm train {self.best_config}"))

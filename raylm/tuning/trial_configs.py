@@ -105,7 +105,8 @@ class TrialConfigs:
         for key in config.space.keys() & config.set.keys():
             if not config.learning_curve:  # its space is derived from these values
                 raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
-        if self._base.get("training.resume") is not None:
+        resume = self._base.get("training.resume")
+        if resume is not None and not (config.learning_curve and resume == "auto"):  # its base is any training file
             problem = "is not supported in a sweep, whose trials start from scratch."
             raise ConfigError(f"{self._base_name}: training.resume", problem, "Remove it.")
         for key, alternatives in config.space.items():

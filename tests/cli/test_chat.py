@@ -144,6 +144,8 @@ def test_a_chat_has_the_system_prompt_of_its_run_unless_another_is_given(
         assert chat(run, "--system", "Be brief.") == (["Be brief."], "")
         assert chat(run, "--system", "") == chat(tiny_model_dir) == ([], "")
         assert chat(copy) == ([], f"{copy} was trained with a system prompt. Pass its text with --system.\n")
+        (run / ".raylm-run").touch()
+        assert chat(copy) == expected
 
 
 def test_images_belong_to_one_message(tmp_path: Path) -> None:

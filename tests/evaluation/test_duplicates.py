@@ -100,6 +100,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     assert without.scores["mine"].value == pytest.approx(rows["nats"].sum() / rows["tokens"].sum())
     assert f"\nheld-out without near duplicates  nll     {24 - len(expected)} " in str(result)
     assert raylm.compare(*result.folders.values(), ["nll"]).near_duplicates == result.near_duplicates
+    assert not raylm.evaluate({**config, "find_near_duplicates": False}).near_duplicates.rows
 
     write_rows(file, [chat(prompt, "no") for prompt in prompts])
     assert raylm.evaluate(config).near_duplicates == result.near_duplicates, "the stored search is still valid"

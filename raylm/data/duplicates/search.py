@@ -10,6 +10,7 @@ from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_mat
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.duplicates.words import find_shared_text, remove_shared_start
 from raylm.data.sources.raw_tables import BATCH_ROWS
+from raylm.errors import RaylmError
 from raylm.utils.formatting import format_count
 
 _NUM_EXAMPLES = 3
@@ -48,6 +49,11 @@ class NearDuplicates:
         """See `describe_count`."""
         return describe_count(len(self.ids), self.num_rows, original, self.problem)
 
+    @classmethod
+    def from_error(cls, error: RaylmError) -> "NearDuplicates":
+        """Returns the result of a search that an error has prevented."""
+        return cls(problem=f"{error.where}: {error.problem}")
+
 
 def describe_count(count: int | None, num_rows: int, original: str, problem: str) -> str:
     """Returns a sentence about NearDuplicates. original: what the rows repeat, such as `a training row`."""
@@ -60,15 +66,15 @@ def describe_count(count: int | None, num_rows: int, original: str, problem: str
 class DuplicateSearch:
     """The signatures of all rows of the training datasets. Methods raise DataError if a file has changed."""
 
-    def __init__(self, texts: DatasetTexts, others: Iterable[Sequence[ComparedRow]] = ()) -> None:
+    def __init__(self, texts: DatasetTexts, tasks: Iterable[Sequence[ComparedRow]] = ()) -> None:
         """Reads all rows. Raises DataError and ClusterError.
 
-        others: the datasets and tasks that will be searched for. Their shared text is not compared either.
+        tasks: the questions of the tasks that will be searched for. The text of their templates is not compared.
         """
         samples = texts.read_samples()
         self._texts = texts
         self._kinds = {text.is_tokens for sample in samples for text in sample}
-        self._shared = find_shared_text([*samples, *([row.text for row in rows] for rows in others)])
+        self._shared = find_shared_text(samples, ([row.text for row in rows] for rows in tasks))
         self._signed = texts.sign(self._shared)
 
     def find_within(self, keys: np.ndarray | None = None) -> NearDuplicates:
@@ -87,7 +93,7 @@ class DuplicateSearch:
         """Returns those of `rows` that nearly repeat a training row. keys: the training rows. Default: all."""
         if not rows or not self._kinds:
             return NearDuplicates(problem="there is no row to compare.")
-        if {row.text.is_tokens for row in rows} != self._kinds:
+        if not {row.text.is_tokens for row in rows} <= self._kinds:
             return NearDuplicates(problem="rows of token ids cannot be compared with rows of text.")
         signed = self._select(keys)
         batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))

@@ -4,6 +4,7 @@ Completions are not compared. Different questions often get the same canned comp
 has seen is not new if its completion has other words.
 """
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,15 +22,18 @@ class RowText:
     """The texts of a row.
 
     prompt: all user messages, or all of a plain text.
-    completion: the last one. It is compared only in place of a prompt that is empty or fixed (words.py).
+    completion: all other turns, with their tool calls. It is compared only in place of a prompt that is empty or fixed
+    (words.py).
     images: references of the images of the row. Rows with other images are different rows.
     is_tokens: whether the row has only token ids. The texts then have these as words.
+    system: the system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
     """
 
     prompt: str
     completion: str = ""
     images: str = ""
     is_tokens: bool = False
+    system: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +85,12 @@ def _extract_text(row: ParsedRow) -> RowText:
     messages = [
         message for key in ("messages", "prompt", "chosen", "completion") for message in row.fields.get(key, ())
     ]
-    completions = [message for message in messages if message["role"] == "assistant"]
+    turns = [_describe_turn(message) for message in messages if message["role"] not in ("system", "user")]
     images = [str(image) for message in messages for image in message.get("images", ())]
-    completion_text = completions[-1].get("content", "") if completions else ""
-    return RowText(join_user_messages(messages), completion_text, " ".join(images))
+    system = "\n".join(message["content"] for message in messages if message["role"] == "system")
+    return RowText(join_user_messages(messages), "\n".join(turns), " ".join(images), system=system)
+
+
+def _describe_turn(message: Mapping[str, Any]) -> str:
+    calls = [json.dumps(call["function"], ensure_ascii=False) for call in message.get("tool_calls") or ()]
+    return " ".join(filter(None, [message.get("content"), *calls]))

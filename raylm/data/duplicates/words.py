@@ -42,20 +42,25 @@ class SharedText:
     frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long instruction
     with an input.
     fixed_prompts: (prompt, images) of more than a tenth of the rows, such as "Write a poem". These rows are compared by
-    their completions, as `data.eval_ratio` splits them.
+    their completions, as `data.eval_ratio` splits them, or by their system prompt if that has their input.
+    fixed_systems: the system prompts that several rows have.
     """
 
     universal: np.ndarray
     frequent: np.ndarray
     fixed_prompts: frozenset[tuple[str, str]]
+    fixed_systems: frozenset[str]
 
     def is_fixed(self, text: RowText) -> bool:
-        """Returns whether the completion of a row is compared in place of its prompt."""
-        return bool(text.completion) and (not text.prompt or (text.prompt, text.images) in self.fixed_prompts)
+        """Returns whether another text of a row is compared in place of its prompt."""
+        has_other_text = bool(text.completion or text.system)
+        return has_other_text and (not text.prompt or (text.prompt, text.images) in self.fixed_prompts)
 
     def select_text(self, text: RowText) -> str:
         """Returns the text whose words are compared."""
-        return text.completion if self.is_fixed(text) else text.prompt
+        if not self.is_fixed(text):
+            return text.prompt
+        return text.system if text.system and text.system not in self.fixed_systems else text.completion
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,22 +80,31 @@ class RowHashes:
         return np.bincount(self.rows[is_selected], minlength=len(self.counts))
 
 
-def find_shared_text(datasets: Iterable[Sequence[RowText]]) -> SharedText:
-    """Returns the text that many rows of any of the datasets have. datasets: the rows of each, or a sample of them."""
-    universal = [np.zeros(0, np.uint64)]
-    frequent = [np.zeros(0, np.uint64)]
+def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequence[RowText]] = ()) -> SharedText:
+    """Returns the text that many rows of any of the datasets have, and the templates of tasks.
+
+    datasets: the training rows of each, or a sample of them. Evaluation rows must not be among them: several copies of
+    one training row would look like an instruction, and none would be found.
+    tasks: the questions of each. Only text that nearly all of them have counts.
+    """
+    universal = [_find_shingles(_sample(questions), _UNIVERSAL) for questions in tasks]
+    frequent = list(universal)
     fixed_prompts: set[tuple[str, str]] = set()
-    for texts in datasets:
-        sample = [texts[index] for index in draw_sample(len(texts), SAMPLE_ROWS)]
+    fixed_systems: set[str] = set()
+    for sample in map(_sample, datasets):
         prompts = Counter((text.prompt, text.images) for text in sample)
         fixed_prompts.update(key for key, count in prompts.items() if count >= _find_min_rows(_FREQUENT, len(sample)))
-        distinct = list({text.prompt for text in sample})
-        shingles = _build_shingles(_hash_words(distinct))
-        by_row = map(np.unique, np.split(shingles.values, np.cumsum(shingles.counts)))
-        values, counts = np.unique(np.concatenate(list(by_row)), return_counts=True)
-        universal.append(values[counts >= _find_min_rows(_UNIVERSAL, len(distinct))])
-        frequent.append(values[counts >= _find_min_rows(_FREQUENT, len(distinct))])
-    return SharedText(np.concatenate(universal), np.concatenate(frequent), frozenset(fixed_prompts))
+        systems = Counter(text.system for text in sample)
+        fixed_systems.update(system for system, count in systems.items() if count >= _MIN_SHARING_ROWS)
+        universal.append(_find_shingles(sample, _UNIVERSAL))
+        frequent.append(_find_shingles(sample, _FREQUENT))
+    empty = np.zeros(0, np.uint64)
+    return SharedText(
+        np.concatenate([empty, *universal]),
+        np.concatenate([empty, *frequent]),
+        frozenset(fixed_prompts),
+        frozenset(fixed_systems),
+    )
 
 
 def compute_shingles(texts: Sequence[RowText], shared: SharedText) -> RowHashes:
@@ -118,6 +132,19 @@ def draw_sample(total: int, count: int) -> list[int]:
     """Returns at most `count` indices below `total`, ascending. They are random, because rows can alternate between
     kinds, but the same in each call."""
     return sorted(np.random.default_rng(0).choice(total, min(total, count), replace=False).tolist())
+
+
+def _sample(texts: Sequence[RowText]) -> list[RowText]:
+    return [texts[index] for index in draw_sample(len(texts), SAMPLE_ROWS)]
+
+
+def _find_shingles(sample: Sequence[RowText], fraction: float) -> np.ndarray:
+    """Returns the shingles that more than a fraction of the different prompts have."""
+    prompts = list({text.prompt for text in sample})
+    shingles = _build_shingles(_hash_words(prompts))
+    by_row = map(np.unique, np.split(shingles.values, np.cumsum(shingles.counts)))
+    values, counts = np.unique(np.concatenate(list(by_row)), return_counts=True)
+    return np.asarray(values[counts >= _find_min_rows(fraction, len(prompts))])
 
 
 def _find_min_rows(fraction: float, num_rows: int) -> int:

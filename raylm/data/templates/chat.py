@@ -16,7 +16,6 @@ from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
 from raylm.data.templates.traits import (
-    THINKING_VARIABLES,
     ChatTraits,
     TemplateDefaults,
     digest_text,
@@ -97,12 +96,12 @@ class ChatTemplate:
 
     def find_traits(self, conversation: Mapping[str, Any]) -> ChatTraits:
         """Returns the traits of a conversation or prompt that this template has rendered."""
-        defaults = self._defaults
+        defaults = self._defaults_with_tools if conversation.get("tools") else self._defaults
         messages = conversation["messages"]
         system = digest_text(messages[0]["content"]) if messages[0]["role"] == "system" else defaults.system
         tools = digest_tools(conversation.get("tools")) if defaults.shows_tools else None
         variables = defaults.digest_variables(conversation.get("chat_template_kwargs") or {})
-        for name in THINKING_VARIABLES:
+        for name in defaults.idle_variables:
             # A turn that may think and does not is trained with an empty block, like one that must not think.
             if variables.get(name) == ON and self._lacks_thinking(messages[-1]):
                 del variables[name]
@@ -111,6 +110,11 @@ class ChatTemplate:
     @cached_property
     def _defaults(self) -> TemplateDefaults:
         return find_defaults(self.to_jinja())
+
+    @cached_property
+    def _defaults_with_tools(self) -> TemplateDefaults:
+        """A tokenizer can have another template for conversations with tools."""
+        return find_defaults(self._format_options() + self._tokenizer.get_chat_template(self._source, [""]))
 
     def _lacks_thinking(self, message: Mapping[str, Any]) -> bool:
         if message["role"] != "assistant" or message.get("reasoning"):
@@ -186,12 +190,15 @@ class ChatTemplate:
 
     def to_jinja(self) -> str:
         """Returns the template for servers, with the options as defaults, except the date."""
+        return self._format_options() + (self._source or str(self._tokenizer.get_chat_template()))
+
+    def _format_options(self) -> str:
         defaults = [
             f"{{%- if {name} is not defined -%}}{{%- set {name} = {json.dumps(value)} -%}}{{%- endif -%}}"
             for name, value in self._options.items()
             if name != "strftime_now"
         ]
-        return "".join(defaults) + (self._source or str(self._tokenizer.get_chat_template()))
+        return "".join(defaults)
 
 
 def _split_into_segments(sequence: AssistantSpans) -> list[Segment]:

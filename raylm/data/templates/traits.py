@@ -35,11 +35,13 @@ class TemplateDefaults:
 
     variables: has each variable that changes a prompt, with ABSENT if no value equals its default.
     shows_tools: whether the template uses tools at all.
+    idle_variables: those of THINKING_VARIABLES that do not change a conversation whose last turn has no thinking.
     """
 
     system: str
     variables: Mapping[str, str]
     shows_tools: bool
+    idle_variables: tuple[str, ...] = ()
 
     def digest_variables(self, values: Mapping[str, JsonValue]) -> dict[str, str]:
         """Returns the digest of each variable of the template, for a chat that sets these values."""
@@ -93,7 +95,7 @@ def find_defaults(source: str) -> TemplateDefaults:
 
     def render(messages: Sequence[Message], values: Mapping[str, JsonValue]) -> str | None:
         try:
-            return renderer(messages, None, {**_DATE, **values}, add_generation_prompt=True)
+            return renderer(messages, None, {**_DATE, **values}, add_generation_prompt=messages[-1]["role"] == "user")
         except RowProblem:
             return None
 
@@ -106,7 +108,9 @@ def find_defaults(source: str) -> TemplateDefaults:
         neutral = [value for value in candidates if render_chat({name: value}) == prompt]
         if len(neutral) < len(candidates):
             variables[name] = digest_value(next((value for value in neutral if value != _MARK), None))
-    return TemplateDefaults(digest_text(system), variables, "tools" in source)
+    render_row = partial(render, [_QUESTION, {"role": "assistant", "content": "Aa"}])
+    idle = tuple(name for name in THINKING_VARIABLES if render_row({name: True}) == render_row({name: False}))
+    return TemplateDefaults(digest_text(system), variables, "tools" in source, idle)
 
 
 def _find_default_system(render: Callable[[Sequence[Message]], str | None]) -> str:

@@ -65,16 +65,18 @@ class RequestComparer:
 
     def _compare_system(self, profile: InputProfile, messages: list[dict[str, Any]]) -> RequestDifference | None:
         system = _read_system_prompt(messages)
-        if system is None:
-            if profile.is_default_system or profile.system == self._defaults.system:
-                return None
-            return RequestDifference("missing_system_prompt", "with a system prompt; this request has none")
-        digest = digest_text(system)
+        digest = self._defaults.system if system is None else digest_text(system)
         if digest == profile.system:
             return None
+        if system is None and profile.is_default_system:
+            text = "without a system prompt; for a request without one, the server's chat template has another default"
+            return RequestDifference("other_system_prompt", text)
+        if system is None:
+            trained = "an empty" if profile.system == ABSENT else "a"
+            return RequestDifference("missing_system_prompt", f"with {trained} system prompt; this request has none")
         if digest == ABSENT:
             return RequestDifference("missing_system_prompt", "with a system prompt; this request has an empty one")
-        if profile.is_default_system:
+        if profile.is_default_system or profile.system == ABSENT:
             return RequestDifference("added_system_prompt", "without a system prompt; this request has one")
         return RequestDifference("other_system_prompt", "with one system prompt; this request has another")
 

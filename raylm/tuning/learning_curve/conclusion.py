@@ -265,7 +265,10 @@ def _list_notes(comparison: _Comparison, num_skipped: int) -> list[str]:
     notes = [f'No result for "{model.name}": {model.problem}.' for model in models.models if model.problem]
     if num_skipped:
         notes.append(f"Not compared, because not every model has a score: {format_count(num_skipped, 'row')}.")
-    if (duplicates := models.full.near_duplicates) and duplicates.ids:
+    duplicates = models.full.near_duplicates
+    if duplicates and duplicates.problem:
+        notes.append(f"The rows were {duplicates.describe('a training row')}")
+    elif duplicates and duplicates.ids:
         notes.append(f"{duplicates.describe('a training row')}, which flatters the trials.")
     if models.full.lines and models.full.lines == models.reseeded.lines:
         notes.append("Both seeds gave the same model, so they do not show the noise of the training.")

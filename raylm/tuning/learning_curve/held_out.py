@@ -21,7 +21,7 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError, DataError, ModelError, RunDirError
 from raylm.models.folder import read_config_json
 from raylm.training.resolve import ResolvedRun
-from raylm.tuning.learning_curve.prompting import CannotPrompt, add_examples
+from raylm.tuning.learning_curve.prompting import CannotPrompt, add_examples, read_base_context
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -113,6 +113,10 @@ def _check_run(resolved: ResolvedRun, data: "PreparedData", held_out: TokenTable
     if quantization.get("quant_method") == "bitsandbytes":
         problem = "is quantized, so the trials would export only adapters, which a learning curve cannot score."
         raise ModelError(config.model.path, problem, "Use the original model, with training.method=qlora.")
+    context = read_base_context(config.model.path)
+    if held_out.lengths.max() > context:  # with model.rope
+        problem = f"have up to {held_out.lengths.max():,} tokens, but the base model can score only {context:,}."
+        raise DataError("the held-out rows", problem, f"Add data.max_seq_len={context}.")
     _check_length(config, data.plan(config).steps_per_epoch[0])
 
 

@@ -60,6 +60,15 @@ def add_examples(resolved: ResolvedRun, held_out: TokenTable, training: "Prepare
     return prompted
 
 
+def read_base_context(model: str) -> int:
+    """Returns the maximum number of tokens of a row that the base model can score."""
+    from raylm.models.load import load_model_config
+    from raylm.models.rope import get_max_positions
+    from raylm.objectives.roles import MAX_FORWARD_TOKENS
+
+    return get_max_positions(load_model_config(ModelConfig(path=model))) or MAX_FORWARD_TOKENS
+
+
 def _choose_examples(resolved: ResolvedRun, held_out: TokenTable, training: "PreparedData") -> list[Conversation]:
     """Returns different training rows. Raises CannotPrompt."""
     table = training.table
@@ -121,13 +130,9 @@ class _ConversationTokenizer:
     """Tokenizes conversations as a run does, with the template of their file, but up to the context of the model."""
 
     def __init__(self, resolved: ResolvedRun, files: Sequence[SourceFile], max_sequences: int) -> None:
-        from raylm.models.load import load_model_config
-        from raylm.models.rope import get_max_positions
-        from raylm.objectives.roles import MAX_FORWARD_TOKENS
-
         config = resolved.config
         self._max_sequences = max_sequences
-        self._context = get_max_positions(load_model_config(ModelConfig(path=config.model.path))) or MAX_FORWARD_TOKENS
+        self._context = read_base_context(config.model.path)
         self._sources = config.data.eval or config.data.train
         self._files = [SourceFile(file.path, file.source, "conversation", template=file.template) for file in files]
         data = config.data.model_copy(update={"max_seq_len": self._context, "truncation": "drop"})

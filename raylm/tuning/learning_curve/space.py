@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.load import Overrides, load_config
+from raylm.config.metrics import infer_metric_mode
 from raylm.config.objective import SUPERVISED
 from raylm.config.search_space import DimensionConfig
 from raylm.config.sweep import SchedulerConfig, SearchConfig, SweepConfig, qualify_overrides
@@ -52,7 +53,11 @@ def _add_trials(config: SweepConfig) -> SweepConfig:
             raise ConfigError(name, "cannot be set for a learning curve, which has four fixed trials.", "Remove it.")
     folder = config.dir if "dir" in config.model_fields_set else _choose_folder(training)
     shared = {**config.set, "data.split_seed": training.split_seed}
-    return config.model_copy(update={**fixed, "dir": folder, "set": shared})
+    defaults: dict[str, str] = {}
+    checkpoint = training.checkpoint
+    if config.metric is None and "metric" in checkpoint.model_fields_set:  # it selects the exported weights
+        defaults = {"metric": checkpoint.metric, "mode": checkpoint.mode or infer_metric_mode(checkpoint.metric)}
+    return config.model_copy(update={**fixed, **defaults, "dir": folder, "set": shared})
 
 
 def _choose_folder(training: TrainConfig) -> str:

@@ -71,3 +71,36 @@ def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_p
     assert (summary["count"], summary["rows"]) == (len(expected), len(held_out))
     assert [example["where"] for example in summary["examples"]] == [f"{file}: line {row + 1}" for row in expected[:3]]
     assert 0 < len(expected) < len(held_out)
+
+
+def count(folder: Path, model: Path, capsys: pytest.CaptureFixture[str], *settings: str) -> dict[str, int | str]:
+    """Returns the number of near duplicates of each set of rows, or why it is unknown."""
+    assert main(["data", "stats", str(folder / "train.jsonl"), f"model.path={model}", *settings, "--json"]) == 0
+    summaries = json.loads(capsys.readouterr().out)["near_duplicates"]
+    return {name: summary["problem"] or summary["count"] for name, summary in summaries.items()}
+
+
+def test_many_copies_of_one_training_row_are_no_instruction(
+    tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A row of token ids among the training rows does not prevent the search."""
+    writer = Writer()
+    ticket = writer.write(150)
+    write_rows(tmp_path / "train.jsonl", [chat(ticket, "yes"), chat(writer.write(), "yes"), {"input_ids": [5, 6, 7]}])
+    prompts = [*(writer.change(ticket) for _ in range(10)), *(writer.write() for _ in range(10))]
+    file = write_rows(tmp_path / "eval.jsonl", [chat(prompt, "yes") for prompt in prompts])
+    assert count(tmp_path, tiny_model_dir, capsys, f"data.eval={file}")["data.eval"] == 10
+
+
+def test_the_statistics_need_neither_evaluation_rows_nor_tasks_nor_a_cluster(
+    tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_rows(tmp_path / "train.jsonl", [chat(prompt, "yes") for prompt in Writer().write_pairs(20)])
+    tasks = tmp_path / "quiz.yaml"
+    tasks.write_text("tasks: {quiz: {data: lost.jsonl, prompt: '{{ q }}'}}")
+    counts = count(tmp_path, tiny_model_dir, capsys, f"data.eval={tmp_path}/gone.jsonl", f"evaluation.tasks={tasks}")
+    assert counts["data.train"] == 20
+    assert "gone.jsonl" in str(counts["data.eval"])
+    assert "lost.jsonl" in str(counts["task quiz"])
+    counts = count(tmp_path, tiny_model_dir, capsys, "data.piece_bytes=256", "cluster.address=ray://head:10001")
+    assert "ray://head:10001" in str(counts["data.train"])

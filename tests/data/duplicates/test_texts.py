@@ -14,8 +14,11 @@ from tests.data.support import bot, call, chat, result, user
 @pytest.mark.parametrize(
     ("row", "expected"),
     [
-        ({"system": "Be nice.", **chat("a", "b", "c", "d")}, RowText("a\nc", "d")),
-        ({"messages": [user("a"), bot("", tool_calls=[call("f")]), result("3"), bot("b")]}, RowText("a", "b")),
+        ({"system": "Be nice.", **chat("a", "b", "c", "d")}, RowText("a\nc", "b\nd", system="Be nice.")),
+        (
+            {"messages": [user("a"), bot("", tool_calls=[call("f")]), result("3"), bot("b")]},
+            RowText("a", '{"name": "f", "arguments": {}}\n3\nb'),
+        ),
         ({"question": "a", "answer": "b"}, RowText("a", "b")),
         ({"prompt": "a"}, RowText("a")),
         ({"prompt": "a", "completion": "b"}, RowText("a", "b")),

@@ -56,5 +56,12 @@ def test_completions_are_compared_only_after_a_fixed_prompt() -> None:
     assert match([*poems, *tickets, *copies]) == {20: 3, 21: 14}
 
 
+def test_after_a_fixed_prompt_system_prompts_are_compared_if_each_row_has_its_own() -> None:
+    writer = Writer()
+    mails = [RowText("Is this spam?", "yes", system=writer.write()) for _ in range(10)]
+    poems = [RowText("Write a poem.", writer.write(), system="You are a poet.") for _ in range(10)]
+    assert match([*mails, *poems, RowText("Is this spam?", "no", system=writer.change(mails[3].system))]) == {20: 3}
+
+
 def test_the_same_question_about_another_image_is_another_row() -> None:
     assert match([RowText("What is this?", "A cat.", image) for image in ("a.png", "b.png", "a.png")]) == {2: 0}

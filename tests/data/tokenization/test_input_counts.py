@@ -11,11 +11,14 @@ import pytest
 from raylm.config.data import SourceConfig
 from raylm.data.sources.raw_tables import set_file
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.traits import digest_tools
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.window_reader import WindowReader
 from raylm.models.export.input_profile import InputProfile
 from tests.data.support import bot, chat, fill_cache, open_windows, rows_of, table_of, user, write_rows
-from tests.serving.drift.support import DEFAULT_SYSTEM, SYSTEM, TOOLS, build_thinking_tokenizer, profile_rows
+from tests.serving.drift.support import DEFAULT_SYSTEM, SYSTEM, TEMPLATE, TOOLS, build_thinking_tokenizer, profile_rows
+from tests.tiny import build_tokenizer
 
 DIGEST = hashlib.sha256(SYSTEM.encode()).hexdigest()[:16]
 PLAIN = chat("hello", "yes")
@@ -77,6 +80,19 @@ def test_variables_are_recorded_one_by_one_and_without_their_text() -> None:
 def test_thinking_is_on_only_if_the_rows_think() -> None:
     assert profile([{"messages": [user("hello"), bot("yes", reasoning="hm")]}]).variables["enable_thinking"] == "true"
     assert "enable_thinking" not in profile([PLAIN]).variables
+
+
+def test_thinking_that_changes_the_prompt_is_recorded_also_if_the_rows_do_not_think() -> None:
+    """As in the template of Gemma 4."""
+    source = "{% if enable_thinking %}Think.{% endif %}" + TEMPLATE
+    template = ChatTemplate(build_thinking_tokenizer(), "m", source, {"enable_thinking": True})
+    assert template.find_traits(PLAIN).variables["enable_thinking"] == "true"
+
+
+def test_tools_are_recorded_if_only_a_second_template_shows_them() -> None:
+    tokenizer = build_tokenizer()
+    tokenizer.chat_template = {"default": "{{ messages[0].content }}", "tool_use": TEMPLATE}
+    assert ChatTemplate(tokenizer, "m").find_traits({**PLAIN, "tools": TOOLS}).tools == digest_tools(TOOLS)
 
 
 def test_the_lengths_are_those_of_the_prompts_that_a_server_would_get() -> None:

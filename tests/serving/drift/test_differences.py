@@ -25,6 +25,7 @@ VARIABLES = {"enable_thinking": False, "persona": 'Zoë "Z"'}
 TRAININGS: dict[str, tuple[list[dict[str, Any]], dict[str, Any]]] = {
     "plain": ([ROW], {}),
     "system": ([ROW], {"system": SYSTEM}),
+    "empty": ([{"messages": [{"role": "system", "content": ""}, *ROW["messages"]]}], {}),
     "varied": ([{**ROW, "system": SYSTEM, "tools": TOOLS}, ROW], {}),
     "tools": ([{**ROW, "tools": [tool["function"] for tool in TOOLS]}], {}),
     "thinking": ([{"messages": [user("hello"), bot("yes", reasoning="hm")]}], {}),
@@ -68,6 +69,9 @@ def list_reasons(training: str, body: dict[str, Any], template: str = TEMPLATE, 
         ("plain", ask(), []),
         ("plain", ask(DEFAULT_SYSTEM, tools=[]), []),
         ("plain", ask(SYSTEM, tools=TOOLS), ["added_system_prompt", "added_tools"]),
+        ("empty", ask(""), []),
+        ("empty", ask(), ["missing_system_prompt"]),
+        ("empty", ask(SYSTEM), ["added_system_prompt"]),
         ("varied", ask("Anything.", tools=TOOLS[:1]), []),
         ("tools", ask(tools=REORDERED_TOOLS), []),
         ("tools", ask(tools=[TOOLS[0], FORCED_TOOL]), []),
@@ -97,6 +101,7 @@ def test_the_defaults_of_the_server_count_as_part_of_a_request() -> None:
     assert list_reasons("variables", ask()) == ["thinking", "template_variable"]
     assert list_reasons("variables", ask(), TEMPLATE, **VARIABLES) == []
     assert list_reasons("system", ask(), TEMPLATE.replace(DEFAULT_SYSTEM, SYSTEM)) == []
+    assert list_reasons("plain", ask(), TEMPLATE.replace(DEFAULT_SYSTEM, SYSTEM)) == ["other_system_prompt"]
 
 
 def test_an_input_is_long_above_twice_the_length_of_the_training() -> None:

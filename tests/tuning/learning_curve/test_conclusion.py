@@ -97,6 +97,8 @@ def test_notes_name_what_the_sentence_does_not_show() -> None:
     assert "training.max_steps=40" in more_steps
     leaky = replace(models.full, near_duplicates=NearDuplicates(1000, [3, 4]))
     assert conclude(replace(models, full=leaky)).notes[0].startswith("2 of 1,000 rows nearly repeat a training row")
+    unchecked = replace(models.full, near_duplicates=NearDuplicates(problem="a.csv: has changed since the run."))
+    assert conclude(replace(models, full=unchecked)).notes[0].startswith("The rows were not checked for near")
 
 
 def test_all_models_are_compared_on_the_same_rows() -> None:

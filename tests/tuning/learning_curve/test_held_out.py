@@ -85,6 +85,13 @@ def test_max_steps_must_reach_all_rows(tiny_model_dir: Path, tmp_path: Path) -> 
         store(tiny_model_dir, tmp_path, ROWS, settings | {"training.max_steps": 3})
 
 
+def test_the_base_model_must_be_able_to_score_all_rows(tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [(question, "z" * 300) for question, _ in ROWS]
+    settings = {"model.rope": {"type": "linear", "factor": 2}, "data.max_seq_len": 512}
+    with pytest.raises(DataError, match="but the base model can score only 256"):
+        store(tiny_model_dir, tmp_path, rows, settings)
+
+
 def test_the_data_may_not_change_after_the_first_trial(tiny_model_dir: Path, tmp_path: Path) -> None:
     store(tiny_model_dir, tmp_path, ROWS, {})
     store(tiny_model_dir, tmp_path, ROWS, {}, has_trials=True)

@@ -78,6 +78,13 @@ def test_the_parts_are_nested_and_have_the_held_out_rows_of_the_training(
     assert list_rows(load_config(TrainConfig, training, {"run.seed": 4}), tmp_path)[1] != held_out
 
 
+def test_the_trials_select_their_weights_as_the_training_does(tiny_model_dir: Path, tmp_path: Path) -> None:
+    training = TRAINING | {"model.path": str(tiny_model_dir), "run.dir": str(tmp_path / "run")}
+    training |= {"checkpoint.metric": "train/loss", "checkpoint.mode": "max", "training.resume": "auto"}
+    selections = {(trial.checkpoint.metric, trial.checkpoint.mode) for trial in build_trials(training, {})}
+    assert selections == {("train/loss", "max")}
+
+
 def test_only_a_changed_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
     training = TRAINING | {"model.path": str(tiny_model_dir)}
     plain = compute_settings_fingerprint(load_config(TrainConfig, training))["data"]
