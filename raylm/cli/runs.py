@@ -46,7 +46,7 @@ def add(commands: Commands) -> None:
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
     replay = add_command(commands, "replay", _replay, "repeat a step of a run, and compare its metrics")
     replay.add_argument("run_dir", metavar="RUN", help="run directory")
-    replay.add_argument("--step", type=int, required=True)
+    replay.add_argument("--step", type=int, required=True, help="the step to repeat")
     add_overrides(replay)
     runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
     runs.add_argument("folder", nargs="?", default="runs", help="folder with runs (default: runs)")

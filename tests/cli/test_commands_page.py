@@ -1,0 +1,82 @@
+"""docs/commands.md, which is generated from the parsers.
+
+argparse's own help is not used, because it depends on the version of Python and the width of the terminal.
+"""
+
+import argparse
+import html
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raylm.cli import entry
+from raylm.cli.arguments import find_class
+from raylm.config.reference import COMMAND_CONFIGS
+
+PAGE = Path(__file__).parents[2] / "docs" / "commands.md"
+INTRODUCTION = """\
+# Commands
+
+Generated from the parsers in `raylm/cli`. `raylm COMMAND --help` prints an entry.
+
+Every command accepts `--json`. Then stdout contains one JSON object, and everything else goes to stderr.
+
+| exit code | meaning |
+|---|---|
+| 0 | success |
+| 1 | a bug, with a traceback |
+| 2 | an error that you can fix |
+| 3 | finished, but some rows have no completion or score, a planned run does not fit into memory, a repeated step \
+differs, a server has another model, or the condition of `--fail-if` is met |
+| 4 | `raylm verify` or `--fail-if` cannot tell |
+| 130, 143 | interrupted by Ctrl-C, or terminated by SIGTERM |
+"""
+
+
+def iter_commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    if parser.get_default("run"):
+        yield parser
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                yield from iter_commands(command)
+
+
+def format_argument(action: argparse.Action) -> str:
+    """Returns an argument as in a usage line, such as `--step N` or `[key=value ...]`."""
+    value = str(action.metavar or action.dest.upper())
+    if action.choices:
+        value = "{" + ",".join(map(str, action.choices)) + "}"
+    forms: dict[int | str | None, str] = {0: "", "?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}
+    if isinstance(action.metavar, tuple):
+        first, second = action.metavar
+        forms[action.nargs] = f"{first} [{second} ...]" if action.nargs == "+" else f"{first} {second}"
+    return f"{', '.join(action.option_strings)} {forms.get(action.nargs, value)}".strip()
+
+
+def format_row(action: argparse.Action) -> str:
+    assert action.help, f"{format_argument(action)} has no help"
+    cells = (f"`{format_argument(action)}`", html.escape(action.help % vars(action), quote=False))
+    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+
+
+def format_command(command: argparse.ArgumentParser) -> list[str]:
+    actions = [action for action in command._actions if action.dest not in ("help", "json")]
+    required = [action for action in actions if action.required or not action.option_strings]
+    usage = [command.prog, *map(format_argument, required), *(["[OPTIONS]"] if required != actions else [])]
+    lines = [f"## `{command.prog}`", "", str(command.description), "", "```text", " ".join(usage), "```", ""]
+    if actions:
+        lines += ["| argument | description |", "|---|---|", *map(format_row, actions), ""]
+    if config_class := command.get_default("config_class"):
+        name = next(name for name, kind in COMMAND_CONFIGS.items() if kind is find_class(config_class))
+        lines += [f"Settings: those of [`raylm {name}`](configuration.md#raylm-{name.replace(' ', '-')}).", ""]
+    return lines
+
+
+def test_the_page_is_current(request: pytest.FixtureRequest) -> None:
+    commands = iter_commands(entry._build_parser())
+    text = "\n".join([INTRODUCTION, *(line for command in commands for line in format_command(command))])
+    if request.config.getoption("--write-docs"):
+        PAGE.write_text(text, encoding="utf-8")
+    assert PAGE.read_text(encoding="utf-8") == text, "run: pytest tests/cli/test_commands_page.py --write-docs"
