@@ -1,0 +1,66 @@
+"""docs/python-api.md, which is generated from `raylm.__all__`. website/pages.py adds the docstring of each name."""
+
+import ast
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import raylm
+
+ROOT = Path(__file__).parents[2]
+PAGE = ROOT / "docs" / "python-api.md"
+INTRODUCTION = """\
+# Python API
+
+All public names, generated from their docstrings. Everything else in the package is internal, and
+`raylm.__version__` is the version. `help(raylm.train)` prints a full entry. On the site of `make docs`, the entries
+follow each table. [Python and notebooks](python.md) is the introduction.
+"""
+SECTIONS = ("Functions", "Sessions and callbacks", "Results", "Errors", "Configurations")
+
+
+def find_module(name: str) -> str:
+    modules = [module for module, names in raylm._CLASSES.items() if name in names]
+    return modules[0] if modules else getattr(raylm, name).__module__
+
+
+def find_section(name: str) -> str:
+    prefixes = {
+        "raylm.sdk.": "Functions",
+        "raylm.training.session": "Sessions and callbacks",
+        "raylm.training.callbacks.": "Sessions and callbacks",
+        "raylm.errors": "Errors",
+        "raylm.config.": "Configurations",
+    }
+    return next((section for prefix, section in prefixes.items() if find_module(name).startswith(prefix)), "Results")
+
+
+@cache
+def read_docstrings(module: str) -> dict[str, str | None]:
+    """Reads the source, because importing the classes would import PyTorch and Ray."""
+    tree = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_text(encoding="utf-8"))
+    return {
+        node.name: ast.get_docstring(node) for node in tree.body if isinstance(node, ast.ClassDef | ast.FunctionDef)
+    }
+
+
+def summarize(name: str) -> str:
+    """Returns the first sentence of a docstring, with links to the pages that it names."""
+    docstring = read_docstrings(find_module(name))[name]
+    assert docstring, f"raylm.{name} has no docstring"
+    sentence = re.split(r"(?<=\.) ", " ".join(docstring.split()))[0]
+    return re.sub(r"docs/([\w-]+\.md(?:#[\w-]+)?)", r"[\1](\1)", sentence).replace("|", "\\|")
+
+
+def test_the_page_has_all_public_names(request: pytest.FixtureRequest) -> None:
+    names = [name for name in raylm.__all__ if name != "__version__"]
+    lines = [INTRODUCTION]
+    for section in SECTIONS:
+        rows = [f"| `raylm.{name}` | {summarize(name)} |" for name in names if find_section(name) == section]
+        lines += [f"## {section}", "", "| name | summary |", "|---|---|", *rows, ""]
+    text = "\n".join(lines)
+    if request.config.getoption("--write-docs"):
+        PAGE.write_text(text, encoding="utf-8")
+    assert PAGE.read_text(encoding="utf-8") == text, "run: pytest tests/sdk/test_api_page.py --write-docs"
