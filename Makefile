@@ -11,17 +11,22 @@ DOWNLOAD := $(if $(filter gpu,$(DEVICE)),4.5,1.4) GB
 UV := uv==0.13.9
 STAMP := $(VENV)/.ready
 DEV_STAMP := $(VENV)/.ready-dev
+DOCS_VENV := website/.venv
+DOCS_STAMP := $(DOCS_VENV)/.ready
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --no-deps
 # Installs the packages of a file. uv needs seconds. --no-config disables the overrides in pyproject.toml, which would
 # replace versions of the file. uv does not read pip's configuration, so if it fails, pip installs them in minutes.
 install_file = $(BIN)/uv pip install --no-config --compile-bytecode --python $(BIN)/python --no-deps -r $(1) || \
 	$(PIP_INSTALL) -r $(1)
+require_python = [ -n "$(PYTHON)" ] || { echo "Found no CPython 3.11 to 3.13 with the module venv." \
+	"Install one, or give its path: make $(1) PYTHON=/path/to/python3.11"; exit 1; }
 # Tests start Python hundreds of times, and each start would compile raylm again if it could not write bytecode.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu lint bench bench-gpu lock clean
+.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu lint docs bench bench-gpu \
+	lock clean
 
 setup: $(STAMP)
 
@@ -32,8 +37,7 @@ setup-dev: $(DEV_STAMP)
 $(STAMP): $(LOCK) pyproject.toml
 	@[ "$$(uname -sm)" = "Linux x86_64" ] || { echo "The lock files are for Linux on x86-64, but this machine is" \
 		"$$(uname -sm). See docs/installation.md."; exit 1; }
-	@[ -x $(BIN)/pip ] || [ -n "$(PYTHON)" ] || { echo "Found no CPython 3.11 to 3.13 with the module venv." \
-		"Install one, or give its path: make setup PYTHON=/path/to/python3.11"; exit 1; }
+	@[ -x $(BIN)/pip ] || $(call require_python,setup)
 	@if [ $(DEVICE) = gpu ]; then \
 		driver=$$(nvidia-smi --query-gpu=driver_version --format=csv,noheader | head -n 1); \
 		[ "$${driver%%.*}" -ge 580 ] || { echo "CUDA 13 needs an NVIDIA driver from version 580 on. This machine has" \
@@ -87,6 +91,19 @@ lint: setup-dev
 	$(BIN)/python -m tests.import_cycles
 	$(BIN)/mypy
 
+$(DOCS_STAMP): requirements/docs.lock
+	@[ -x $(DOCS_VENV)/bin/pip ] || $(call require_python,docs)
+	@echo "Installing the tools for the documentation"
+	@[ -x $(DOCS_VENV)/bin/pip ] || $(PYTHON) -m venv $(DOCS_VENV)
+	@$(DOCS_VENV)/bin/pip install --quiet --disable-pip-version-check --no-deps --no-compile -r $<
+	@touch $@
+
+# Without --clean, Zensical would keep the Python API of its cache after a docstring has changed.
+docs: $(DOCS_STAMP)
+	$(DOCS_VENV)/bin/python website/pages.py
+	$(DOCS_VENV)/bin/zensical build --config-file website/zensical.toml --clean --strict
+	@echo "To read the site at http://127.0.0.1:8400: python3 -m http.server -b 127.0.0.1 -d website/build/site 8400"
+
 bench: setup-dev
 	$(BIN)/python benchmarks/measure.py $(ARGS)
 
@@ -96,6 +113,7 @@ bench-gpu: setup-dev
 # Updates the lock files from pyproject.toml, and keeps their versions where possible. Needs uv. Without access to
 # PyTorch's index, UV_FIND_LINKS can name a folder with the CPU build of PyTorch. cpu.lock omits PyTorch's other
 # packages, so that this one file is enough. dev.lock has the packages that development adds, on both devices.
+# docs.lock is independent of the others.
 UV_FIND_LINKS ?= $(TORCH_INDEX)/torch/
 RESOLVED := requirements/resolved.tmp
 COMPILE := env -u UV_FIND_LINKS uv pip compile pyproject.toml --quiet --no-sources --no-header --no-annotate \
@@ -110,6 +128,8 @@ lock:
 	grep -hv '^torch==' requirements/cpu.lock requirements/gpu.lock | awk -F== '!seen[$$1]++' > $(RESOLVED)
 	$(COMPILE) --extra gpu --constraints requirements/dev.lock --output-file $(RESOLVED)
 	mv $(RESOLVED) requirements/gpu.lock
+	env -u UV_FIND_LINKS uv pip compile --group docs --quiet --no-sources --no-header --no-annotate \
+		--python-version 3.11 --output-file requirements/docs.lock
 
 clean:
-	rm -rf $(VENV) runs .pytest_cache .ruff_cache .mypy_cache
+	rm -rf $(VENV) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache

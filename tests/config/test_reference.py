@@ -17,7 +17,7 @@ def reference() -> str:
     lines = [
         "# Configuration reference",
         "",
-        "Generated from the docstrings in [raylm/config](../raylm/config). `raylm config explain KEY` prints an entry.",
+        "Generated from the docstrings in `raylm/config`. `raylm config explain KEY` prints an entry.",
     ]
     for command, kind in COMMAND_CONFIGS.items():
         lines += ["", f"## `raylm {command}`"]
