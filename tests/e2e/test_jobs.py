@@ -319,6 +319,7 @@ def test_a_learning_curve_runs_as_a_job_and_continues(
     assert not list_files_with_job_paths(folder)
 
 
+@pytest.mark.slow
 def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     job = submit("evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
     assert job.returncode == 0, job.stdout[-4000:]
@@ -368,7 +369,12 @@ def test_generate_runs_as_a_job(jobs: OwnFolderJobs, served_model_dir: Path, tmp
 
 
 @pytest.mark.parametrize(
-    "variables", [{}, {"RAY_AUTH_MODE": "token"}, {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "an0ther"}]
+    "variables",
+    [
+        {},
+        pytest.param({"RAY_AUTH_MODE": "token"}, marks=pytest.mark.slow),
+        pytest.param({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "an0ther"}, marks=pytest.mark.slow),
+    ],
 )
 def test_a_command_without_the_token_says_what_to_set(
     job_cluster: HeadNode, variables: dict[str, str], tmp_path: Path

@@ -94,6 +94,7 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
     assert page.count("now correct") == min(100, len([*result.gained, *result.lost])) - page.count("now wrong")
 
 
+@pytest.mark.slow
 def test_the_loss_of_a_dataset_is_that_of_training(tiny_model_dir: Path, tmp_path: Path, ray_cluster: Any) -> None:
     rows = Rows(200)
     data = tmp_path / "heldout.jsonl"

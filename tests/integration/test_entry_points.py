@@ -129,13 +129,13 @@ CONFIGURATIONS["part_windows"] = Configuration(
 ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate", "session", "train_session_train")
 EVERY_COMMIT = {
     ("sft", 1): ("train", "resume", "replay", "explain", "session"),
-    ("sft", 2): ("train", "resume", "explain", "evaluate"),
+    ("sft", 2): ("train", "explain", "evaluate"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain"),
     ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto", 1): ENTRY_POINTS,
     ("grpo", 1): ENTRY_POINTS,
-    ("agent", 1): ("train", "replay", "explain", "session", "train_session_train"),
+    ("part_windows", 1): ("train", "resume", "evaluate"),
     ("distill", 1): ENTRY_POINTS,
     ("images", 1): ("train", "resume", "replay", "explain"),
 }

@@ -1,5 +1,5 @@
-"""Two models behind one gateway, as a client sees them: one server for the module, behind the Python proxy with a
-certificate, and a slow one behind HAProxy. tests/serving/test_proxy.py has a gateway behind HAProxy without vLLM.
+"""Two models behind one gateway, as a client sees them: one server behind the Python proxy with a
+certificate, and one behind HAProxy. tests/serving/test_proxy.py has a gateway behind HAProxy without vLLM.
 
 The first model has a long context, so that an answer can be cut off while it is written. The second computes
 embeddings. test_ingress.py has the names that lead to a model, tests/serving/test_deploy.py two models that generate.
@@ -33,6 +33,8 @@ from tests.serving.servers import exported_metrics, read_metrics
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.slow  # tests/serving/test_combinations.py has a gateway in each commit
+
 KEY = "s3cret-gateway"
 COUNTED_KEY = "s3cret-counted"
 PROMPT = [5, 6, 7, 8, 9]
@@ -64,7 +66,7 @@ class Running:
         return read_metrics(self.get(f"/metrics?model={model}").text)
 
 
-@pytest.fixture(scope="module", params=["python", pytest.param("haproxy", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["python", "haproxy"])
 def server(
     request: pytest.FixtureRequest, ray_cluster: Any, served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Running]:
