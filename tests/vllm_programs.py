@@ -20,6 +20,9 @@ from typing import Any
 from raylm.engines.vllm_engine import make_cpu_environment
 
 IMPORTED = ("vllm.entrypoints.llm", "vllm.entrypoints.launchers.api_server.entry", "vllm.v1.worker.cpu_worker")
+ALL_INSTRUCTIONS = {"ONEDNN_MAX_CPU_ISA": "ALL"}
+"""Environment of an engine that computes with less than 32 bits. vLLM chooses its kernels by what the CPU has, and
+those for AMX fail under the limit that conftest.py sets."""
 
 
 class VllmPrograms:

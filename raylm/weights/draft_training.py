@@ -313,10 +313,11 @@ def _generate_and_time(
     from raylm.engines.speculative import make_speculation_options
 
     options: dict[str, Any] = {"disable_log_stats": False, "enable_prefix_caching": False}
+    speculation = None
     if draft is not None:
         count = config.num_speculative_tokens
         speculation = SpeculationConfig(method="draft_model", model=draft, num_speculative_tokens=count, off_above=None)
-        options |= make_speculation_options(speculation, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
+    options |= make_speculation_options(speculation, model, use_gpu=use_gpu, max_model_len=config.max_model_len)
     engine = load_engine(
         model,
         dtype=config.dtype,

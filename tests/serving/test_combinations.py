@@ -8,11 +8,13 @@ share one.
 """
 
 import json
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 import numpy as np
@@ -36,6 +38,7 @@ from tests import in_driver
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
 from tests.tiny import build_tiny_model
+from tests.vllm_programs import ALL_INSTRUCTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -138,7 +141,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
         pictures.append({"prompt": f"<image>{ABOUT_PICTURE}", "completion": color, "images": [f"{color}.png"]})
     (folder / "privacy.py").write_text(FILTER)
     (folder / "key").write_text(KEY)
-    with connect_to_ray(None, num_cpus=8):
+    with patch.dict(os.environ, ALL_INSTRUCTIONS), connect_to_ray(None, num_cpus=8):
         train(folder, "full", base, [])
         train(folder, "lora", folder / "full/export", [], method="lora")
         train(folder, "vision", vision_model_dir, pictures, vision_tower=True)

@@ -1,4 +1,4 @@
-"""Three fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+"""Four fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
 vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
@@ -12,6 +12,9 @@ A prompt can be split across engine steps. vLLM samples a token in each of them,
 the generator of a request with a seed. CPU generators cannot be rewound, so the engine stops with "CPU Generator does
 not use offset" (vllm/v1/worker/gpu_model_runner.py, `_bookkeeping_sync`). Without chunked prefill this would not
 happen, but vLLM does not officially support disabling it.
+
+With AMX, vLLM multiplies 8-bit weights with a kernel for 16-bit inputs, also in an engine that computes in float32,
+which then does not start (vllm/model_executor/kernels/linear/scaled_mm/cpu.py, `CPUInt8ScaledMMLinearKernel`).
 
 Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
 """
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 
 
 Output = TypeVar("Output")
+KernelCheck = Callable[[int, int, torch.dtype], bool]
 
 
 class CpuWorkerExtension:
@@ -68,14 +72,28 @@ def skip_discarded_draws(sample_tokens: Callable[..., Output]) -> Callable[..., 
     return sample_without_discarded
 
 
+def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
+    """Returns a check that is false in a float32 engine, so that vLLM uses oneDNN's kernel, as on other CPUs.
+
+    While vLLM loads a model, PyTorch's default data type is that of the engine.
+    """
+
+    def fits_kernel_and_inputs(rows: int, columns: int, weight_dtype: torch.dtype) -> bool:
+        return torch.get_default_dtype() != torch.float32 and fits_kernel(rows, columns, weight_dtype)
+
+    return fits_kernel_and_inputs
+
+
 def _apply_patches() -> None:
     enable_amx()
+    from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels
     from vllm.v1.sample import rejection_sampler
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
     rejection_sampler.expand_batch_to_tokens = expand_batch_to_tokens
     CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
+    int8_kernels.check_cpu_sgl_kernel = exclude_float32(int8_kernels.check_cpu_sgl_kernel)
 
 
 _apply_patches()

@@ -76,3 +76,20 @@ def test_settings_of_a_request_are_repeated_for_each_of_its_tokens(vllm: VllmPro
     assert expanded == ["[0.5, 0.5, 1.0, 1.5, 1.5, 1.5]", "[7, 7, 1, 9, 9, 9]"]
     # When this fails, drop `skip_discarded_draws`; tests/serving/test_speculation.py has its own test.
     assert needed == "CPU Generator does not use offset"
+
+
+INT8 = """
+import torch
+torch.cpu._is_amx_tile_supported, torch.cpu._init_amx = (lambda: True), (lambda: True)
+from vllm.model_executor.kernels.linear.scaled_mm import cpu
+before = cpu.check_cpu_sgl_kernel(128, 128, torch.int8)
+import raylm.engines.patches.cpu
+in_float32 = cpu.check_cpu_sgl_kernel(128, 128, torch.int8)
+torch.set_default_dtype(torch.bfloat16)
+print(before, in_float32, cpu.check_cpu_sgl_kernel(128, 128, torch.int8))
+"""
+
+
+def test_only_a_float32_engine_avoids_the_8_bit_kernel_for_amx(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """If the first value changes, drop `exclude_float32`. tests/weights/quantization runs the kernels."""
+    assert vllm.run(INT8, tmp_path).splitlines()[-1] == "True False True"

@@ -67,7 +67,7 @@ def test_all_models_are_scored_like_the_references(
     expected = []
     for with_examples in (False, True):
         lines = map(json.loads, locate_rows(sweep, with_examples=with_examples).read_text().splitlines())
-        batches = [{key: torch.tensor([values]) for key, values in line.items()} for line in lines]
+        batches = [{key: torch.tensor([line[key]]) for key in ("input_ids", "labels")} for line in lines]
         counts = [int((batch["labels"] >= 0).sum()) for batch in batches]
         expected.append(np.average([model(**batch).loss.item() for batch in batches], weights=counts))
     expected += [trial.reports[-1].value for trial in read_journal(sweep).trials.values()]

@@ -31,7 +31,7 @@ from raylm.weights.quantization.gptq import quantize_gptq
 from raylm.weights.quantization.int4_int8_fp8 import pack_int4, plan_layout, round_to_nearest, unpack_int4
 from raylm.weights.quantization.quantize import calibrate
 from tests.tiny import build_tiny_model
-from tests.vllm_programs import VllmPrograms
+from tests.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
 
 
 def test_numbers_are_packed_as_compressed_tensors_does() -> None:
@@ -97,7 +97,7 @@ from vllm import SamplingParams
 from raylm.engines.vllm_engine import load_engine
 
 options = {"worker_extension_cls": "raylm.engines.patches.cpu.CpuWorkerExtension"}
-engine = load_engine(sys.argv[1], dtype="auto", max_model_len=64, seed=0, use_gpu=False, options=options)
+engine = load_engine(sys.argv[1], dtype=sys.argv[2], max_model_len=64, seed=0, use_gpu=False, options=options)
 prompt, params = {"prompt_token_ids": list(range(20, 50))}, SamplingParams(max_tokens=1, prompt_logprobs=0)
 (output,) = engine.generate([prompt], params, use_tqdm=False)
 print([found[token].logprob for token, found in zip(range(21, 50), output.prompt_logprobs[1:])])
@@ -108,10 +108,19 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["int8", *(pytest.param(kind, marks=NEEDS_AVX512) for kind in ("int4", "fp8"))])
+@pytest.mark.parametrize(
+    ("kind", "dtype"),
+    [
+        ("int8", "auto"),
+        ("int8", "float32"),
+        pytest.param("int4", "auto", marks=NEEDS_AVX512),
+        pytest.param("fp8", "auto", marks=NEEDS_AVX512),
+        pytest.param("fp8", "float32", marks=NEEDS_AVX512),
+    ],
+)
 @pytest.mark.parametrize("family", ["llama", "smolvlm"])
 def test_vllm_generates_with_each_type_that_a_server_accepts(
-    family: str, kind: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    family: str, kind: str, dtype: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CPUs without VNNI add two products of 8 bits in 16 bits. Weights up to 64 are never too large for that."""
     model = tmp_path / "model"
@@ -125,11 +134,12 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     monkeypatch.setitem(int4_int8_fp8._LARGEST, "int8", 64.0)
     raylm.quantize(model, folder, kind, str(data))
     check_quantization(kind, str(folder), use_gpu=False)
-    lines = vllm.run(ASK, tmp_path, str(folder), VLLM_CPU_KVCACHE_SPACE="1").splitlines()
+    lines = vllm.run(ASK, tmp_path, str(folder), dtype, VLLM_CPU_KVCACHE_SPACE="1", **ALL_INSTRUCTIONS).splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
     gaps = (torch.tensor(found) - torch.tensor(compute_probe_log_probs(read_back, [list(range(20, 50))]))).abs()
-    assert gaps.mean() < 0.05  # both round the inputs too
+    # Both round the inputs too. FP8 has so few values that the noise of bf16 often decides which one an input gets.
+    assert gaps.mean() < (0.15 if (kind, dtype) == ("fp8", "auto") else 0.05)
 
 
 MEMORY = """
