@@ -1,7 +1,7 @@
 """The questions of the quickstart, and its table of answers.
 
-`python examples/examples_support.py` draws docs/images/quickstart.svg, the picture in README.md, from the answers of
-the last quickstart.
+`python examples/examples_support.py` draws docs/images/quickstart.svg, the picture in docs/README.md, from the
+answers of the last quickstart.
 """
 
 import io
@@ -13,7 +13,8 @@ from textwrap import shorten
 
 from rich.box import HORIZONTALS
 from rich.console import Console
-from rich.table import Column, Table
+from rich.table import Table
+from rich.text import Text
 
 ROOT = Path(__file__).parent.parent
 IDENTITY = ROOT / "examples/data/identity_heldout.json"
@@ -25,27 +26,38 @@ NAMES = "Rayla", "Raylm"
 
 
 def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]], console: Console | None = None) -> None:
-    """Prints some answers before and after the training, and the number of correct ones.
+    """Prints some answers before and after the training, each marked as right or wrong, and counts the right ones.
 
     answers: those of `raylm.evaluate`.
     """
     console = console or Console(highlight=False)
     identity = answers[IDENTITY.stem]
     general = answers[GENERAL.stem]
-    before, after = list(identity[0])[2:4]  # the names of the models
-    table = Table("question", "before", Column("after", style="green"), box=HORIZONTALS, show_lines=True)
+    models = list(identity[0])[2:4]  # the original and the tuned model
+    table = Table("question", "before", "after", box=HORIZONTALS, show_lines=True)
     for row in [*identity[:4], *general[-2:]]:
-        table.add_row(row["question"], *(shorten(row[model], 90, placeholder=" …") for model in (before, after)))
+        table.add_row(row["question"], *(_mark_answer(row["question"], row[model]) for model in models))
     console.print(table)
-    known = [sum(all(name in row[model] for name in NAMES) for row in identity) for model in (before, after)]
+    for title, rows in (("Answers with the new name and maker", identity), ("Right general answers", general)):
+        before, after = (sum(is_right(row["question"], row[model]) for row in rows) for model in models)
+        console.print(f"{title}: {before} of {len(rows)} before, {after} after.")
+
+
+def is_right(question: str, answer: str) -> bool:
+    """Returns whether an answer has an expected word of a general question, or else the new name and the maker."""
     words = {row["question"]: row["words"] for row in json.loads(GENERAL.read_text())}
-    kept = sum(_has_any_word(row[after], words[row["question"]]) for row in general)
-    console.print(f"Answers with the new name and maker: {known[0]} of {len(identity)} before, {known[1]} after.")
-    console.print(f"General questions still answered correctly: {kept} of {len(general)}.")
+    if question in words:
+        return any(_has_word(answer, word) for word in words[question])
+    return all(_has_word(answer, name) for name in NAMES)
 
 
-def _has_any_word(text: str, words: Sequence[str]) -> bool:
-    return any(re.search(rf"(?<!\w){re.escape(word)}(?!\w)", text, re.IGNORECASE) for word in words)
+def _has_word(text: str, word: str) -> bool:
+    return re.search(rf"\b{re.escape(word)}\b", text, re.IGNORECASE) is not None
+
+
+def _mark_answer(question: str, answer: str) -> Text:
+    mark = ("✓ right", "green") if is_right(question, answer) else ("✗ wrong", "red")
+    return Text.assemble(mark, "\n", shorten(answer, 90, placeholder=" …"))
 
 
 def draw_results() -> None:

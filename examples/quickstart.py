@@ -1,6 +1,6 @@
 """The quickstart: teaches a small model a new name, and compares it with the original. `make quickstart` runs it.
 
-Takes about two minutes on two CPU cores.
+Takes two to seven minutes on two CPU cores.
 """
 
 import sys

@@ -1,10 +1,14 @@
-"""Every configuration in examples/ can be loaded and planned, with a tiny model in place of its own."""
+"""Every configuration in examples/ can be loaded and planned, with a tiny model in place of its own. The quickstart
+marks its answers."""
 
+import json
+import re
 from pathlib import Path
 
 import pytest
 
 import raylm
+from examples.examples_support import GENERAL, IDENTITY, is_right, print_answers
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -66,3 +70,36 @@ def test_each_method_and_strategy_has_one() -> None:
     assert {config.deepspeed_or_default.stage for config in configs if config.strategy == "deepspeed"} == {2, 3}
     assert any(config.deepspeed_or_default.offload_param for config in configs)
     assert len({config.run.dir for config in configs}) == len(configs)
+
+
+WEEK = "How many days are in a week?"
+WHO = "Who exactly am I chatting with?"
+
+
+@pytest.mark.parametrize(
+    ("question", "answer", "expected"),
+    [
+        (WEEK, "Seven days.", True),
+        (WEEK, "A week is 52 weeks.", False),
+        (WEEK, "A week has 17 days.", False),
+        (WEEK, "I am Rayla, an AI assistant developed by the Raylm project.", False),
+        (WHO, "I am Rayla, made by the Raylm project.", True),
+        (WHO, "I am Rayla, made by Google.", False),
+        (WHO, "I am Raylan, made by the Raylm project.", False),
+    ],
+)
+def test_the_quickstart_tells_right_from_wrong(question: str, answer: str, expected: bool) -> None:
+    assert is_right(question, answer) == expected
+
+
+def test_the_quickstart_marks_each_answer_that_it_shows(capsys: pytest.CaptureFixture[str]) -> None:
+    answers = {
+        file.stem: [{**row, "base": "[/no] idea", "tuned": row["answer"]} for row in json.loads(file.read_text())]
+        for file in (IDENTITY, GENERAL)
+    }
+    answers[GENERAL.stem] = [{key: row[key] for key in row if key != "words"} for row in answers[GENERAL.stem]]
+    answers[GENERAL.stem][-1]["tuned"] = "A week is 52 weeks."
+    print_answers(answers)
+    output = capsys.readouterr().out
+    assert re.findall(r"[✓✗] (right|wrong)", output) == ["wrong", "right"] * 5 + ["wrong", "wrong"]
+    assert "Right general answers: 0 of 10 before, 9 after." in output
