@@ -1,3 +1,3 @@
 """The version of raylm."""
 
-__version__ = "0.2.0"
+__version__ = "1.0.0"

@@ -32,7 +32,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:0.2.0 # built with cluster/image/Dockerfile; add the address of your registry
+              image: raylm:1.0.0 # built with cluster/image/Dockerfile; add the address of your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
@@ -51,7 +51,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:0.2.0
+                image: raylm:1.0.0
                 env: *env
                 volumeMounts: *mounts
                 resources:

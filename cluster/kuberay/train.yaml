@@ -23,7 +23,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:0.2.0 # built with cluster/image/Dockerfile; add the address of your registry
+              image: raylm:1.0.0 # built with cluster/image/Dockerfile; add the address of your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time for a checkpoint after `ray job stop`
@@ -43,7 +43,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:0.2.0
+                image: raylm:1.0.0
                 env: *env
                 volumeMounts: *mounts
                 resources:
