@@ -23,6 +23,7 @@ GENERAL = ROOT / "examples/data/general.json"
 """General questions, which the model should still answer after the training, with words of correct answers."""
 NAMES = "Rayla", "Raylm"
 """The new name of the model and its maker."""
+RULE = "An answer is right if it has the expected words, such as the new name and its maker."
 
 
 def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]], console: Console | None = None) -> None:
@@ -34,7 +35,7 @@ def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]], console: C
     identity = answers[IDENTITY.stem]
     general = answers[GENERAL.stem]
     models = list(identity[0])[2:4]  # the original and the tuned model
-    table = Table("question", "before", "after", box=HORIZONTALS, show_lines=True)
+    table = Table("question", "before", "after", box=HORIZONTALS, show_lines=True, caption=RULE)
     for row in [*identity[:4], *general[-2:]]:
         table.add_row(row["question"], *(_mark_answer(row["question"], row[model]) for model in models))
     console.print(table)

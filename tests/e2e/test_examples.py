@@ -82,6 +82,7 @@ WHO = "Who exactly am I chatting with?"
         (WEEK, "Seven days.", True),
         (WEEK, "A week is 52 weeks.", False),
         (WEEK, "A week has 17 days.", False),
+        (WEEK, "A week has 7 weeks.", False),
         (WEEK, "I am Rayla, an AI assistant developed by the Raylm project.", False),
         (WHO, "I am Rayla, made by the Raylm project.", True),
         (WHO, "I am Rayla, made by Google.", False),
