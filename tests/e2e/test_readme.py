@@ -15,18 +15,17 @@ from raylm.cli import parse
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.config.train import TrainConfig
+from tests.e2e.documentation import ROOT, read_commands, read_files
 from tests.tiny import build_tiny_model
 
-ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
 def _commands(pages: Sequence[Path] = PAGES) -> list[tuple[str, str]]:
     found = []
     for page in pages:
-        for block in re.findall(r"```bash\n(.*?)```", page.read_text(), re.DOTALL):
-            for line in block.replace("\\\n", " ").splitlines():
-                found += [(page.name, part) for part in re.split(r" && +", line) if part.startswith("raylm ")]
+        for command in read_commands(page):
+            found += [(page.name, part) for part in re.split(r" && +", command.line) if part.startswith("raylm ")]
     return found
 
 
@@ -60,14 +59,6 @@ def _shorten(text: str) -> str:
     return re.sub(r"max_steps: \d\d+", "max_steps: 2", text)
 
 
-def _write_files(page: Path, folder: Path) -> None:
-    """Writes the files that a page shows: blocks that follow a line with `NAME:`, or begin with `# NAME`."""
-    for name, text in re.findall(r"^`([\w.]+)`:\n\n```yaml\n(.*?)```", page.read_text(), re.DOTALL | re.MULTILINE):
-        (folder / name).write_text(_shorten(text))
-    for name, text in re.findall(r"```python\n# ([\w.]+)\n(.*?)```", page.read_text(), re.DOTALL):
-        (folder / name).write_text(text)
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("page", ["README.md", "docs/getting-started.md", "docs/evaluation.md"])
@@ -80,7 +71,8 @@ def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) ->
     tools = tmp_path / "examples/alignment/tools.yaml"  # its prompts have more tokens with the tiny vocabulary
     tools.write_text(re.sub(r"max_seq_len: \d+", "max_seq_len: 2048", tools.read_text()))
     shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
-    _write_files(ROOT / page, tmp_path)
+    for name, text in read_files(ROOT / page).items():
+        (tmp_path / name).write_text(_shorten(text))
     if page == "docs/evaluation.md":  # this page continues README.md
         subprocess.run([sys.executable, "-m", "raylm.cli", "train", "examples/tiny.yaml"], cwd=tmp_path, check=True)
     for _, line in _commands([ROOT / page]):

@@ -1,0 +1,145 @@
+"""The commands of docs/from-lmflow.md that run a model give the results that transformers computes."""
+
+import io
+import json
+from pathlib import Path
+
+import httpx
+import pytest
+import torch
+from PIL import Image
+from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
+
+from raylm.engines.llama_cpp import serve_gguf
+from tests.e2e.lmflow.folder import ANSWERS, DIALOGS, VISION_MODEL
+from tests.e2e.lmflow.shell import Shell, covers, load_model
+from tests.ports import free_port
+from tests.serving.lora.support import is_greedy, merged_model
+from tests.serving.servers import PLAIN, read_metrics
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+
+def ask(url: str, model: str, max_tokens: int) -> tuple[list[int], list[int]]:
+    """Returns the tokens of the prompt `hello` in the server's template, and those of its greedy completion."""
+    request = {"model": model, "messages": [{"role": "user", "content": "hello"}], "max_tokens": max_tokens}
+    options = {"temperature": 0, "return_token_ids": True}
+    response = httpx.post(f"{url}/v1/chat/completions", json=request | options, timeout=120, **PLAIN).json()
+    return response["prompt_token_ids"], response["choices"][0]["token_ids"]
+
+
+@covers("run_chatbot.sh")
+def test_the_chat_gives_the_trained_answers(shell: Shell, command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    shell.run("run_finetune.sh")
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n/reset\n".join(ANSWERS)))
+    lines = shell.run(command, f"port={free_port()}").splitlines()
+    assert [lines[1], lines[3]] == [f"> {answer}" for answer in ANSWERS.values()]
+
+
+@covers("run_vllm_inference.sh")
+def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, command: str) -> None:
+    shell.run(command, "max_tokens=16", "token_ids=true")
+    rows = [json.loads(line) for line in Path("data/inference_results.jsonl").read_text().splitlines()]
+    assert [row["messages"] for row in rows] == [[{"role": "user", "content": question}] for question in ANSWERS]
+    tokenizer = AutoTokenizer.from_pretrained("Qwen/Qwen2-0.5B")
+    model = load_model("Qwen/Qwen2-0.5B")
+    for row in rows:
+        prompt = tokenizer.apply_chat_template(row["messages"], add_generation_prompt=True)["input_ids"]
+        first, second = (completion["token_ids"] for completion in row["completions"])
+        assert first != second
+        for ids in (first, second):
+            probabilities = model(torch.tensor([prompt + ids])).logits[0, len(prompt) - 1 : -1].softmax(-1)
+            is_more_likely = probabilities > probabilities.gather(1, torch.tensor(ids)[:, None])
+            assert (probabilities * is_more_likely).sum(-1).max() < 0.901
+
+
+@covers("chatbot_gradio.py")
+def test_the_server_has_the_adapter_the_prompt_structure_and_a_page(shell: Shell, command: str) -> None:
+    tokenizer = AutoTokenizer.from_pretrained("YOUR-LLAMA")
+
+    def use(url: str) -> None:
+        prompt, completion = ask(url, "robin-7b", max_tokens=24)
+        assert tokenizer.decode(prompt) == (
+            "A chat between a curious human and an artificial intelligence assistant. The assistant gives helpful, "
+            "detailed, and polite answers to the human's questions.###Human: hello###Assistant:"
+        )
+        assert is_greedy(merged_model(Path("YOUR-LLAMA"), Path("robin-7b")), prompt, completion)
+        assert not is_greedy(load_model("YOUR-LLAMA"), prompt, completion)
+        assert "<textarea" in httpx.get(url, headers={"accept": "text/html"}, **PLAIN).text
+
+    shell.serve(command, use)
+
+
+@covers("run_benchmark.sh")
+def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, command: str) -> None:
+    results = json.loads(shell.run(command, "task_data=tasks", "--json"))["results"]
+    tasks = {"arc_easy", "arc_challenge", "winogrande", "openbookqa", "piqa", "hellaswag", "siqa", "boolq", "gsm8k"}
+    assert {result["task"] for result in results if result["metric"] == "accuracy" and result["rows"]} == tasks
+    assert {file.stem for file in Path("output_dir/gpt2-xl").glob("*.jsonl")} > tasks
+    tokenizer = AutoTokenizer.from_pretrained("gpt2-xl")
+    model = load_model("gpt2-xl")
+    total = 0.0
+    for dialog in DIALOGS:
+        prompt = tokenizer.encode(dialog["input"])
+        answer = tokenizer.encode(dialog["output"] + tokenizer.eos_token)
+        logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
+        total += torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()
+    (nll,) = [result["scores"]["gpt2-xl"] for result in results if result["metric"] == "nll_per_completion"]
+    assert nll["value"] == pytest.approx(total / len(DIALOGS), rel=1e-4)
+
+
+@covers("LLaMA inference on CPU with llama.cpp")
+def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: str) -> None:
+    from gguf import GGUFReader
+
+    pytest.importorskip("xllamacpp", reason="needs the extra `llamacpp`")
+    shell.run("run_finetune.sh --conversation_template llama3")
+    shell.run(command)
+    matrices = [tensor for tensor in GGUFReader("llama3.gguf").tensors if len(tensor.shape) == 2]
+    assert {tensor.tensor_type.name for tensor in matrices if tensor.name.startswith("blk.")} == {"Q4_0"}
+    with serve_gguf(Path("llama3.gguf"), context=256, num_threads=1) as url:
+        for question, answer in ANSWERS.items():
+            messages = [{"role": "user", "content": question}]
+            request = {"messages": messages, "temperature": 0, "max_tokens": 20}
+            response = httpx.post(f"{url}/v1/chat/completions", json=request, timeout=120, **PLAIN).json()
+            assert response["choices"][0]["message"]["content"] == answer
+
+
+@covers("speculative_decoding")
+def test_draft_tokens_are_accepted_and_do_not_change_the_completion(shell: Shell, command: str) -> None:
+    """The two tiny models have the same weights."""
+
+    def use(url: str) -> None:
+        assert is_greedy(load_model("Qwen/Qwen2-1.5B"), *ask(url, "Qwen2-1.5B", max_tokens=24))
+
+        def count_accepted() -> float:
+            metrics = read_metrics(httpx.get(f"{url}/metrics", **PLAIN).text)
+            return metrics["vllm:spec_decode_num_accepted_tokens_total"]
+
+        wait_until(count_accepted, "draft tokens are accepted", timeout_s=30)
+
+    shell.serve(command, use)
+
+
+@covers("run_vis_chatbot_gradio_minigpt4.sh")
+def test_the_response_depends_on_the_image(shell: Shell, command: str) -> None:
+    processor = AutoProcessor.from_pretrained(VISION_MODEL)
+    model = AutoModelForImageTextToText.from_pretrained(VISION_MODEL)
+
+    def describe(image: Image.Image) -> str:
+        content = [{"type": "image"}, {"type": "text", "text": "What color is this?"}]
+        text = processor.apply_chat_template([{"role": "user", "content": content}], add_generation_prompt=True)
+        inputs = processor(text=text, images=[image], return_tensors="pt")
+        ids = model.generate(**inputs, max_new_tokens=32)[0, inputs["input_ids"].shape[1] :]
+        return keep_complete_characters(processor.decode(ids, skip_special_tokens=True))
+
+    photo = Image.open("photo.png")
+    response = keep_complete_characters(shell.run(command, f"port={free_port()}").removesuffix("\n"))
+    assert response == describe(photo)
+    assert response != describe(Image.new("RGB", photo.size, "blue"))
+
+
+def keep_complete_characters(text: str) -> str:
+    """Random weights generate invalid UTF-8, which a stream decodes differently."""
+    return text.replace("\N{REPLACEMENT CHARACTER}", "")
