@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+HUB_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MODEL = "models/SmolLM2-135M-Instruct"
+"""The folder of the tiny model that replaces it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,3 +36,15 @@ def read_files(page: Path) -> dict[str, str]:
     named = re.findall(r"^`([\w.]+)`:\n\n```(?:yaml|jinja)\n(.*?)```", text, re.DOTALL | re.MULTILINE)
     programs = re.findall(r"```python\n# ([\w.]+)\n(.*?)```", text, re.DOTALL)
     return dict(named + programs)
+
+
+def read_snippets(page: Path) -> list[str]:
+    """Returns the `python` blocks of a page that are not files."""
+    return re.findall(r"```python\n(?!# [\w.]+\n)(.*?)```", page.read_text(), re.DOTALL)
+
+
+def shorten(text: str) -> str:
+    """Returns a configuration or command with the tiny model, two trials, and two steps in place of ten or more."""
+    text = text.replace(HUB_MODEL, MODEL)
+    text = re.sub(r"(\btrials(?:: |=))\d+", r"\g<1>2", text)
+    return re.sub(r"max_steps: \d\d+", "max_steps: 2", text)

@@ -15,7 +15,7 @@ from raylm.cli import parse
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.config.train import TrainConfig
-from tests.e2e.documentation import ROOT, read_commands, read_files
+from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, shorten
 from tests.tiny import build_tiny_model
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -46,39 +46,31 @@ def test_there_are_commands_to_look_at() -> None:
     assert len(_commands()) > 15
 
 
-HUB_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-MODEL = "models/SmolLM2-135M-Instruct"
 WAITS = {"chat", "serve", "deploy", "ui"}
 """Commands that wait for a user, or need a cluster. tests/serving runs them."""
 
 
-def _shorten(text: str) -> str:
-    """Returns a configuration or command with the tiny model, two trials, and two steps in place of ten or more."""
-    text = text.replace(HUB_MODEL, MODEL)
-    text = re.sub(r"(\btrials(?:: |=))\d+", r"\g<1>2", text)
-    return re.sub(r"max_steps: \d\d+", "max_steps: 2", text)
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("page", ["README.md", "docs/getting-started.md", "docs/evaluation.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/evaluation.md"])
 def test_the_commands_of_a_page_run_in_their_order(page: str, tmp_path: Path) -> None:
+    """test_wheel.py runs docs/getting-started.md."""
     build_tiny_model(tmp_path / MODEL, hidden_size=128, max_position_embeddings=2048)
     for name in ("examples", "tune"):
         shutil.copytree(ROOT / name, tmp_path / name)
     for file in [*tmp_path.glob("examples/**/*.yaml"), *tmp_path.glob("tune/*.yaml")]:
-        file.write_text(_shorten(file.read_text()))
-    tools = tmp_path / "examples/alignment/tools.yaml"  # its prompts have more tokens with the tiny vocabulary
-    tools.write_text(re.sub(r"max_seq_len: \d+", "max_seq_len: 2048", tools.read_text()))
-    shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
+        file.write_text(shorten(file.read_text()))
     for name, text in read_files(ROOT / page).items():
-        (tmp_path / name).write_text(_shorten(text))
+        (tmp_path / name).write_text(shorten(text))
     if page == "docs/evaluation.md":  # this page continues README.md
         subprocess.run([sys.executable, "-m", "raylm.cli", "train", "examples/tiny.yaml"], cwd=tmp_path, check=True)
     for _, line in _commands([ROOT / page]):
-        words = shlex.split(_shorten(line), comments=True)[1:]
+        words = shlex.split(shorten(line), comments=True)[1:]
         if words[0] in WAITS or any(sign in line for sign in ("://", "lm_eval", "tasks=[", "questions.jsonl", "judge")):
             continue
         command = [sys.executable, "-m", "raylm.cli", *words]
         found = subprocess.run(command, cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_output=True)
         assert found.returncode == 0, f"{line}\n{found.stderr.decode()[-3000:]}"
+    if page == "README.md":
+        (snippet,) = read_snippets(ROOT / page)
+        assert "runs/sums/export" in subprocess.check_output([sys.executable, "-c", snippet], cwd=tmp_path, text=True)

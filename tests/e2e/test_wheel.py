@@ -1,0 +1,90 @@
+"""The wheel works without the clone: Getting started runs in another folder, in an environment of its own."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, shorten
+from tests.ports import free_port
+from tests.serving.servers import PLAIN
+from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+
+PAGE = ROOT / "docs/getting-started.md"
+SETUP_FILES = ("Makefile", "pyproject.toml", "README.md", "LICENSE", "requirements/cpu.lock", "raylm/version.py")
+"""What `make setup` reads. It installs the packages of the lock, and a raylm without code that the wheel replaces."""
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("dist")
+    subprocess.run([sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", folder, ROOT], check=True)
+    (file,) = folder.glob("*.whl")
+    return file
+
+
+@pytest.fixture
+def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The variables of a shell in which a new virtual environment with the wheel is active."""
+    folder = tmp_path_factory.mktemp("installation")
+    for name in SETUP_FILES:
+        (folder / name).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / name, folder / name)
+    subprocess.run(["make", "setup", "DEVICE=cpu"], cwd=folder, check=True)
+    subprocess.run([folder / ".venv/bin/pip", "install", "--no-deps", "--force-reinstall", wheel], check=True)
+    shutil.rmtree(folder / "raylm")
+    variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "RAY_ADDRESS")}
+    return variables | {"PATH": f"{folder / '.venv/bin'}{os.pathsep}{os.defpath}"}
+
+
+def test_the_wheel_has_every_file_of_the_package_and_no_other(wheel: Path) -> None:
+    files = [path for path in (ROOT / "raylm").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
+    assert packed == {str(file.relative_to(ROOT)) for file in files}
+
+
+def test_getting_started_runs_with_the_wheel(environment: dict[str, str], ray_dir: Path, tmp_path: Path) -> None:
+    environment["RAY_TMPDIR"] = str(ray_dir)
+
+    def run(*command: str) -> str:
+        done = subprocess.run(command, cwd=tmp_path, env=environment, input="Hello\n", capture_output=True, text=True)
+        assert done.returncode == 0, f"{command}\n{done.stderr[-3000:]}"
+        return done.stdout
+
+    assert "/site-packages/raylm/" in run("python", "-c", "import raylm; print(raylm.__file__)")
+    build_tiny_model(tmp_path / MODEL, hidden_size=128, max_position_embeddings=2048)
+    shutil.copy(ROOT / "examples/tickets.csv", tmp_path)
+    for name, text in read_files(PAGE).items():
+        (tmp_path / name).write_text(shorten(text))
+    *commands, serve = (shorten(command.line) for command in read_commands(PAGE) if command.line.startswith("raylm "))
+    output = "".join(run("sh", "-c", command) for command in commands)
+    assert "without near duplicates" in output
+    assert (tmp_path / "runs/mine/report.html").is_file()
+    assert (tmp_path / "runs/sweeps/mine/best.yaml").is_file()
+
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    (client,) = read_snippets(PAGE)
+    with subprocess.Popen([*serve.split(), f"port={port}"], cwd=tmp_path, env=environment) as server:
+        try:
+            wait_until(lambda: server.poll() is not None or _is_serving(url), "the server")
+            assert run("python", "-c", client.replace("http://127.0.0.1:8000", url)).strip()
+            assert "<html" in httpx.get(url, **PLAIN).text
+        finally:
+            server.send_signal(signal.SIGINT)
+
+
+def _is_serving(url: str) -> bool:
+    try:
+        return httpx.get(f"{url}/v1/models", **PLAIN).is_success
+    except httpx.TransportError:
+        return False
