@@ -33,7 +33,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+def environment(wheel: Path, ray_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The variables of a shell in which a new virtual environment with the wheel is active."""
     folder = tmp_path_factory.mktemp("installation")
     for name in SETUP_FILES:
@@ -42,7 +42,7 @@ def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[s
     subprocess.run(["make", "setup", "DEVICE=cpu"], cwd=folder, check=True)
     subprocess.run([folder / ".venv/bin/pip", "install", "--no-deps", "--force-reinstall", wheel], check=True)
     shutil.rmtree(folder / "raylm")
-    variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "RAY_ADDRESS")}
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     return variables | {"PATH": f"{folder / '.venv/bin'}{os.pathsep}{os.defpath}"}
 
 
@@ -52,9 +52,7 @@ def test_the_wheel_has_every_file_of_the_package_and_no_other(wheel: Path) -> No
     assert packed == {str(file.relative_to(ROOT)) for file in files}
 
 
-def test_getting_started_runs_with_the_wheel(environment: dict[str, str], ray_dir: Path, tmp_path: Path) -> None:
-    environment["RAY_TMPDIR"] = str(ray_dir)
-
+def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_path: Path) -> None:
     def run(*command: str) -> str:
         done = subprocess.run(command, cwd=tmp_path, env=environment, input="Hello\n", capture_output=True, text=True)
         assert done.returncode == 0, f"{command}\n{done.stderr[-3000:]}"
