@@ -2,23 +2,34 @@
 
 raylm's training loop and TRL's DPOTrainer and RewardTrainer train the same fp32 model on the same pairs in the same
 order. Settings: AdamW, constant learning rate, no clipping, no dropout, no gradient checkpointing, and one micro-batch
-per step. Reference log-probabilities are computed before the first step and not timed. Each run has its own process,
-and raylm and TRL take turns. For each objective, the script compares loss, reward margin and gradient norm at every
+per step. Reference log-probabilities are computed before the first step and not timed. Each has its own process, and
+they take turns (rounds.py). The first step is not timed. Loss, reward margin and gradient norm are compared at every
 step, relative to the largest value of the run. The last line of stdout is one JSON object.
 
-    python benchmarks/alignment_vs_trl.py [--quick] [--objectives dpo,ipo,reward] [--rounds 3] [--steps 20] [--pairs 8]
+    python benchmarks/alignment_vs_trl.py [--objective dpo|ipo|reward] [--rounds 3] [--steps 2] [--pairs 8]
 """
 
 import argparse
 import json
 import os
-import statistics
-import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.rounds import (
+    NUM_ROUNDS,
+    Program,
+    Step,
+    compute_rate,
+    end_turn,
+    start_sides,
+    summarize_rounds,
+    take_turns,
+)
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEMPLATE = (
@@ -110,7 +121,7 @@ def make_models(folder: Path) -> None:
         tokenizer.save_pretrained(folder / name)
 
 
-def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, Any]:
+def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     """Trains with raylm's training step."""
     from dataclasses import replace
 
@@ -171,7 +182,6 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
         module.objective.reference = reference  # type: ignore[attr-defined]
     module.train()
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, config.optimizer), cpu)
-    found: dict[str, Any] = {"seconds": [], "loss": [], "margin": [], "grad_norm": []}
     for step, each in enumerate(batches):
         if objective == "ipo":  # TRL's metric is that of DPO: sums, not means over tokens
             with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):
@@ -179,20 +189,18 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> dict[str, 
                 margin = float(moved[0] - moved[1])
         started = time.perf_counter()
         output = train_step(strategy, [each], max_grad_norm=1e9, precision="fp32", step=step)
-        found["seconds"].append(time.perf_counter() - started)
-        found["loss"].append(output.loss)
+        seconds = time.perf_counter() - started
         if objective != "ipo":
             margin = output.metrics[module.objective.metrics.index("rewards/margins")] / BETA.get(objective, 1)
-        found["margin"].append(margin)
-        found["grad_norm"].append(output.grad_norm)
-    return found
+        numbers = {"loss": output.loss, "margin": float(margin), "grad_norm": output.grad_norm}
+        end_turn({"seconds": seconds, "pairs": pairs, **numbers})
 
 
 def _halves(row: dict[str, Any], name: str) -> tuple[Any, Any]:
     return row[name][: row["first"]], row[name][row["first"] :]
 
 
-def run_trl(objective: str, folder: str, steps: int, pairs: int) -> dict[str, Any]:
+def run_trl(objective: str, folder: str, steps: int, pairs: int) -> None:
     """Trains with TRL's trainer of the objective."""
     import torch
     from datasets import Dataset
@@ -200,21 +208,19 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> dict[str, An
     from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer
 
     torch.set_num_threads(os.cpu_count() or 1)
-    found: dict[str, Any] = {"seconds": [], "loss": [], "margin": [], "grad_norm": []}
 
     class Watch(TrainerCallback):
         def on_step_begin(self, *arguments: Any, **others: Any) -> None:
             self.started = time.perf_counter()
 
         def on_step_end(self, *arguments: Any, **others: Any) -> None:
-            found["seconds"].append(time.perf_counter() - self.started)
+            self.seconds = time.perf_counter() - self.started
 
         def on_log(self, arguments: Any, state: Any, control: Any, logs: Any = None, **others: Any) -> None:
             if logs and "loss" in logs:
-                found["loss"].append(float(logs["loss"]))
-                margin = logs.get("rewards/margins", logs.get("margin"))
-                found["margin"].append(float(margin) / BETA.get(objective, 1))
-                found["grad_norm"].append(float(logs["grad_norm"]))
+                margin = float(logs.get("rewards/margins", logs.get("margin"))) / BETA.get(objective, 1)
+                numbers = {"loss": float(logs["loss"]), "margin": margin, "grad_norm": float(logs["grad_norm"])}
+                end_turn({"seconds": self.seconds, "pairs": pairs, **numbers})
 
     with tempfile.TemporaryDirectory() as output:
         options: dict[str, Any] = {
@@ -243,65 +249,45 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> dict[str, An
             more = {"loss_type": [loss], "beta": BETA[objective], "precompute_ref_log_probs": True}
             trainer = DPOTrainer(folder, args=DPOConfig(**options, **more), train_dataset=data, callbacks=[Watch()])
         trainer.train()
-    return found
 
 
-def contend(who: str, objective: str, folder: str, steps: int, pairs: int) -> dict[str, Any]:
-    """Runs one contender in a process of its own."""
-    command = [sys.executable, __file__, "--contender", who, objective, folder, str(steps), str(pairs)]
-    environment = {**os.environ, "OMP_WAIT_POLICY": "PASSIVE"} if who == "raylm" else dict(os.environ)
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
-    if done.returncode:
-        raise SystemExit(f"{who} failed:\n{done.stderr[-3000:]}")
-    result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return result
-
-
-def largest_difference(ours: dict[str, Any], theirs: dict[str, Any]) -> dict[str, float]:
-    """Of each measurement at any step, relative to its largest value."""
-    return {
-        name: max(abs(one - other) for one, other in zip(ours[name], theirs[name], strict=True))
-        / max(map(abs, theirs[name]))
+def find_largest_difference(ours: list[Step], theirs: list[Step]) -> float:
+    """Returns the largest difference of a measurement at any step, relative to the largest value of the measurement."""
+    return max(
+        abs(one[name] - other[name]) / max(abs(step[name]) for step in theirs)
         for name in ("loss", "margin", "grad_norm")
-    }
+        for one, other in zip(ours, theirs, strict=True)
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--objectives", default="dpo,ipo,reward")
-    parser.add_argument("--rounds", type=int, default=3, help="of the timing; numbers are compared in the first")
-    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--objective", choices=["dpo", "ipo", "reward"], default="dpo")
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    parser.add_argument("--steps", type=int, default=2, help="optimizer steps per round")
     parser.add_argument("--pairs", type=int, default=8, help="pairs per step")
-    parser.add_argument("--quick", action="store_true", help="one round")
-    parser.add_argument("--contender", nargs=5, help=argparse.SUPPRESS)
+    parser.add_argument("--side", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.contender:
-        who, objective, folder, *numbers = options.contender
-        print(json.dumps((run_raylm if who == "raylm" else run_trl)(objective, folder, *map(int, numbers))))
+    trainers = {"raylm": run_raylm, "TRL": run_trl}
+    if options.side:
+        name, folder = options.side
+        trainers[name](options.objective, folder, 1 + options.rounds * options.steps, options.pairs)
         return
-    report: dict[str, Any] = {}
-    differences: dict[str, dict[str, float]] = {}
     with tempfile.TemporaryDirectory() as scratch:
         make_models(Path(scratch))
-        for objective in options.objectives.split(","):
-            folder = f"{scratch}/{'scorer' if objective == 'reward' else 'lm'}"
-            rates: dict[str, list[float]] = {"raylm": [], "trl": []}
-            for number in range(1 if options.quick else options.rounds):
-                steps = options.steps if number == 0 else max(4, options.steps // 4)
-                runs = {who: contend(who, objective, folder, steps, options.pairs) for who in rates}
-                for who, run in runs.items():
-                    rates[who].append(options.pairs / statistics.median(run["seconds"][1:]))
-                    print(f"{objective:7} round {number} {who:5} {rates[who][-1]:6.2f} pairs/s", flush=True)
-                if number == 0:
-                    differences[objective] = largest_difference(runs["raylm"], runs["trl"])
-                    print(f"{objective:7} largest difference of {steps} steps: {differences[objective]}", flush=True)
-            ratios = [ours / theirs for ours, theirs in zip(rates["raylm"], rates["trl"], strict=True)]
-            report[objective] = {
-                "raylm, pairs/s": round(statistics.median(rates["raylm"]), 2),
-                "TRL, pairs/s": round(statistics.median(rates["trl"]), 2),
-                "ratio": round(statistics.median(ratios), 2),
-                "largest difference": max(differences[objective].values()),
-            }
+        folder = f"{scratch}/{'scorer' if options.objective == 'reward' else 'lm'}"
+        programs = {
+            name: Program([__file__, *sys.argv[1:], "--side", name, folder], has_passive_threads=name == "raylm")
+            for name in trainers
+        }
+        with start_sides(programs) as sides:
+            turns = {name: partial(side.take_steps, options.steps) for name, side in sides.items()}
+            results = take_turns(turns, options.rounds)
+    difference = find_largest_difference(sides["raylm"].steps, sides["TRL"].steps)
+    report = {
+        "rounds": {"pairs/s": summarize_rounds(results, partial(compute_rate, amount="pairs"))},
+        "largest relative difference of loss, reward margin and gradient norm": difference,
+    }
     print(json.dumps(report))
 
 

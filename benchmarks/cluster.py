@@ -78,7 +78,10 @@ def main() -> None:
     print(f"one host {one:.0f} tokens per second, two hosts {two:.0f}")
     print(
         json.dumps(
-            {"speed of two hosts over one": round(two / one, 3), "next step after a lost node, s": round(recovery_s, 1)}
+            {
+                "tokens/s on two hosts / on one host": round(two / one, 3),
+                "next step after a lost node, s": round(recovery_s, 1),
+            }
         )
     )
 

@@ -212,9 +212,9 @@ def compare_reading(model: Path, small_tokens: float, large_tokens: float, *, ro
     large_row = summarize_speeds(large)
     ratios = {unit: round(large_row[unit] / small_row[unit], 3) for unit in ("tokens per CPU s", "tokens/s")}
     return {
-        **{f"large over small data, {unit}": ratio for unit, ratio in ratios.items()},
-        "object store over large data": round(store_bytes / (large_tokens * BYTES_PER_TOKEN), 3),
-        "spilled, MiB": round(spilled_mib),
+        **{f"speed with large / small data, {unit}": ratio for unit, ratio in ratios.items()},
+        "size of Ray's object store / large data": round(store_bytes / (large_tokens * BYTES_PER_TOKEN), 3),
+        "spilled to disk, MiB": round(spilled_mib),
         f"{small_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": small_row,
         f"{large_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": large_row,
         f"{small_tokens / 1e6:g}M tokens, micro-batches of 1 x {default_piece.max_seq_len}": summarize_speeds(default),
@@ -255,8 +255,8 @@ def compare_memory(model: Path, small_rows: float, large_rows: float) -> dict[st
         print(f"{num_rows:,.0f} rows: {uses[-1]}", flush=True)
     small, large = uses
     return {
-        "growth of the driver, MiB": round(large.driver_mib - small.driver_mib),
-        "growth of the feeder, MiB": round(large.feeder_mib - small.feeder_mib),
+        "more memory of the driver with large data, MiB": round(large.driver_mib - small.driver_mib),
+        "more memory of the feeder with large data, MiB": round(large.feeder_mib - small.feeder_mib),
         f"{small_rows:,.0f} rows": summarize_memory(small),
         f"{large_rows:,.0f} rows": summarize_memory(large),
     }

@@ -193,7 +193,10 @@ def main() -> None:
         print(f"round {number}: {medians[0]:.2f} s raylm, {medians[1]:.2f} s TRL; losses {ours['loss']}", flush=True)
     print(
         json.dumps(
-            {"time of TRL over raylm": round(statistics.median(ratios), 2), "largest difference": max(differences)}
+            {
+                "step time of TRL / raylm": round(statistics.median(ratios), 2),
+                "largest relative difference of loss and gradient norm": max(differences),
+            }
         )
     )
 

@@ -63,7 +63,9 @@ def main() -> None:
         (folder / "train.json").write_text(json.dumps(rows[options.held_out :]))
         for seed, variants in enumerate(options.variants):
             for variant in variants.split(","):
-                row = results.setdefault(variant, {})
+                rank, _, alpha = variant.partition("/")
+                label = f"experts with rank {rank}, alpha {alpha}" if alpha else "no adapters on experts"
+                row = results.setdefault(label, {})
                 row[f"loss, seed {seed}"] = f"{train(options, folder, variant, seed):.4f}"
                 print(variant, row, flush=True)
     print(json.dumps(results))

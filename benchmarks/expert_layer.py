@@ -4,13 +4,16 @@ The experts have the shapes of Qwen3-30B-A3B. The layer has 16 of its 128 expert
 expert gets as many tokens as in the real layer. A call is a forward and a backward pass in fp32. The memory is that of
 the tensors that the forward pass keeps for the backward pass. The last line of stdout is one JSON object.
 
-    python benchmarks/expert_layer.py [--tokens 2048] [--rounds 5]
+    python benchmarks/expert_layer.py [--tokens 2048] [--rounds 3] [--calls 5]
 """
 
 import argparse
 import json
 import statistics
+import sys
 import time
+from functools import partial
+from pathlib import Path
 
 import peft
 import torch
@@ -18,6 +21,8 @@ from torch import Tensor, nn
 from transformers import Qwen3MoeConfig
 from transformers.models.qwen3_moe.modeling_qwen3_moe import Qwen3MoeExperts
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.models.experts.lora import use_low_rank_products
 
 HIDDEN_SIZE = 2048
@@ -56,23 +61,30 @@ def call(layer: nn.Module, num_tokens: int) -> tuple[float, int]:
     return seconds, sum(storage.nbytes() for storage in saved)
 
 
+def measure_calls(layer: nn.Module, num_tokens: int, num_calls: int) -> tuple[float, float]:
+    """Returns the median CPU seconds of a call, and the MiB that it keeps."""
+    calls = [call(layer, num_tokens) for _ in range(num_calls)]
+    return statistics.median(seconds for seconds, _ in calls), max(kept for _, kept in calls) / 2**20
+
+
 def main() -> None:
     """See the module."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokens", type=int, default=2048, help="of a micro-batch of the real model; default: 2048")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    parser.add_argument("--calls", type=int, default=5, help="per round")
     options = parser.parse_args()
     torch.set_num_threads(1)
     layers = {"raylm": build_layer(), "PEFT": build_layer()}
     use_low_rank_products(layers["raylm"])
-    rounds = [
-        {name: call(layer, options.tokens // SHRINKAGE) for name, layer in layers.items()}
-        for _ in range(options.rounds)
-    ]
-    seconds = {name: statistics.median(results[name][0] for results in rounds) for name in layers}
-    kept_mib = {name: rounds[0][name][1] / 2**20 for name in layers}
-    rows = {"seconds": seconds, "MiB kept": kept_mib}
-    print(json.dumps({name: {**row, "raylm / PEFT": row["raylm"] / row["PEFT"]} for name, row in rows.items()}))
+    num_tokens = options.tokens // SHRINKAGE
+    turns = {name: partial(measure_calls, layer, num_tokens, options.calls) for name, layer in layers.items()}
+    results = take_turns(turns, options.rounds)
+    rounds = {
+        "CPU seconds per pass": summarize_rounds(results, lambda result: result[0]),
+        "MiB kept for the backward pass": summarize_rounds(results, lambda result: result[1]),
+    }
+    print(json.dumps({"rounds": rounds}))
 
 
 if __name__ == "__main__":

@@ -106,7 +106,7 @@ def main() -> None:
     grown = max(growth)
     print(f"ratio {ratio:.2f}, the driver grew by {grown:.0f} MiB over {options.rows} rows")
     rates = {"raylm, tokens/s": statistics.median(found["ours"]), "vLLM, tokens/s": statistics.median(found["bare"])}
-    print(json.dumps({**rates, "ratio": round(ratio, 2), "growth of the driver, MiB": round(grown)}))
+    print(json.dumps({**rates, "raylm / vLLM": round(ratio, 2), "memory growth of raylm's driver, MiB": round(grown)}))
 
 
 if __name__ == "__main__":

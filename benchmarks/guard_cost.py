@@ -27,7 +27,7 @@ KEY = ApiKey("one", hash_key("s3cret"))
 HUNDRED = (*(ApiKey(str(number), hash_key(str(number))) for number in range(99)), KEY)
 PLENTY = LimitsConfig(max_concurrent=64, request_timeout_s=60, requests_per_minute=10**9, tokens_per_minute=10**9)
 KINDS: dict[str, AdmissionSettings | None] = {
-    "no guard": None,
+    "no admission control": None,
     "one key, no access log": AdmissionSettings((KEY,), access_log=False),
     "one key, access log (as shipped)": AdmissionSettings((KEY,)),
     "100 keys, access log": AdmissionSettings(HUNDRED),
@@ -132,12 +132,14 @@ def main() -> None:
                     best[kind] = min(best[kind], asyncio.run(microseconds(app, requests // 4)))
             without = best.pop("not recorded")
             for kind, value in best.items():
-                base = without if kind == RECORDED else best["no guard"]
-                table.setdefault(kind, {})["µs, complete" if chunks == 1 else "µs, 100 chunks"] = round(value - base, 1)
+                base = without if kind == RECORDED else best["no admission control"]
+                table.setdefault(kind, {})["µs per request" if chunks == 1 else "µs per stream of 100 chunks"] = round(
+                    value - base, 1
+                )
         access_log.open_access_log(None)
     print(f"{'microseconds a request':36}{'1 chunk':>10}{'101 chunks':>12}")
     for kind, row in table.items():
-        print(f"{kind:36}{row['µs, complete']:10.1f}{row['µs, 100 chunks']:12.1f}")
+        print(f"{kind:36}{row['µs per request']:10.1f}{row['µs per stream of 100 chunks']:12.1f}")
     print(json.dumps(table, ensure_ascii=False))
 
 

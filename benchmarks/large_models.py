@@ -2,13 +2,11 @@
 
 Four ranks on CPUs shard a Llama of 300M parameters with FSDP2. The peak is the highest anonymous memory of a rank (what
 a GPU would hold as well) above the value after a tiny model was loaded the same way. The last line of stdout is one
-JSON object; `load over share` is the peak over the rank's fp32 weights, `resume over state` over its weights and
-optimizer state.
+JSON object.
 
-`export mib` is the peak of rank 0 while it exports the model in bf16, and `dora export mib` while it merges a DoRA
-adapter. `qlora load over share` is `load over share` with QLoRA, for a quarter of the layers.
-`zero3 load over share` is `load over share` with DeepSpeed's ZeRO-3 until its engine starts. The engine keeps one more
-share, for gradients. `planned over …` is what `raylm plan` predicts, over the measured peak.
+The rank's weights are its shard in fp32. Rank 0 exports the model in bf16; with DoRA, it also merges an adapter. QLoRA
+is measured with a quarter of the layers. DeepSpeed's ZeRO-3 is measured until its engine starts, which keeps one more
+shard, for gradients. Planned peaks are those that `raylm plan` predicts.
 
     python benchmarks/large_models.py [--ranks 4] [--layers 24]
 """
@@ -268,20 +266,32 @@ def main() -> None:
         print(f"rank {rank} with ZeRO-3: share {share:.0f} MiB; peak while loading {loading:.0f}, {engine}")
     print(f"{time.perf_counter() - started:.0f} s")
     report = {
-        "load_over_share": max(loading / share for _, loading, share, *_ in found),
-        "resume_over_state": max(resuming / (3 * share) for _, _, share, resuming, *_ in found),
-        "export_mib": max(exporting for *_, exporting, _ in found),
-        "dora_export_mib": max(exporting for *_, exporting in found),
-        "zero3_load_over_share": max(loading / share for _, loading, share, *_ in with_zero),
-        "qlora_load_over_share": max(loading / share for _, loading, share in with_qlora),
-        "planned_over_load": planned.loading / MIB / max(loading for _, loading, *_ in found),
-        "planned_over_resume": (planned.weights + planned.optimizer) / MIB / max(rank[3] for rank in found),
-        "planned_over_export": planned.exporting / MIB / max(exporting for *_, exporting, _ in found),
-        "planned_over_dora_export": planned_dora.exporting / MIB / max(exporting for *_, exporting in found),
-        "planned_over_qlora_load": planned_qlora.loading / MIB / max(loading for _, loading, _ in with_qlora),
-        "planned_over_zero3_load": planned_zero.loading / MIB / max(loading for _, loading, *_ in with_zero),
+        "peak while loading / the rank's weights": max(loading / share for _, loading, share, *_ in found),
+        "peak while resuming / the rank's weights and optimizer state": max(
+            resuming / (3 * share) for _, _, share, resuming, *_ in found
+        ),
+        "peak while exporting, MiB": max(exporting for *_, exporting, _ in found),
+        "peak while exporting with DoRA, MiB": max(exporting for *_, exporting in found),
+        "peak while loading with ZeRO-3 / the rank's weights": max(
+            loading / share for _, loading, share, *_ in with_zero
+        ),
+        "peak while loading with QLoRA / the rank's weights": max(loading / share for _, loading, share in with_qlora),
+        "planned / measured peak, loading": planned.loading / MIB / max(loading for _, loading, *_ in found),
+        "planned / measured peak, resuming": (planned.weights + planned.optimizer)
+        / MIB
+        / max(rank[3] for rank in found),
+        "planned / measured peak, exporting": planned.exporting / MIB / max(exporting for *_, exporting, _ in found),
+        "planned / measured peak, exporting with DoRA": planned_dora.exporting
+        / MIB
+        / max(exporting for *_, exporting in found),
+        "planned / measured peak, loading with QLoRA": planned_qlora.loading
+        / MIB
+        / max(loading for _, loading, _ in with_qlora),
+        "planned / measured peak, loading with ZeRO-3": planned_zero.loading
+        / MIB
+        / max(loading for _, loading, *_ in with_zero),
     }
-    print(json.dumps({name.replace("_", " "): round(value, 3) for name, value in report.items()}))
+    print(json.dumps({name: round(value, 3) for name, value in report.items()}))
 
 
 if __name__ == "__main__":

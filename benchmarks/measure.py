@@ -1,12 +1,12 @@
 """Runs benchmarks, and writes docs/benchmarks.md from their results.
 
-    python benchmarks/measure.py                        all that have no result for the current code
+    python benchmarks/measure.py                        all that have no result for their arguments in RUNS
     python benchmarks/measure.py guard_cost resume      these; the page keeps the results of the others
     python benchmarks/measure.py --write                only the page
 
-All scripts need hours on two cores, during which nothing else may run. An interrupted call continues with the same
-command. benchmarks/results has the last result of each script, with commit, date and machine. RAYLM_SHARED names
-the folder with the datasets.
+Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
+machine. A result describes that commit, so a later change of raylm/ does not make it stale. RAYLM_SHARED names the
+folder with the datasets.
 """
 
 import argparse
@@ -18,23 +18,30 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import date
 from pathlib import Path
 from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.headlines import HEADLINES, Headline
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
-    "sft_throughput": "--rounds 1 --steps 4",
-    "alignment_vs_trl": "--rounds 1 --steps 4 --pairs 4 --objectives dpo,reward",
-    "grpo_vs_trl": "--rounds 1 --steps 2",
+    "sft_throughput": "--precision fp32 --rounds 3 --steps 2 --rows 1",
+    "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4",
+    "grpo_vs_trl": "--rounds 3",
+    "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
+    "expert_layer": "--rounds 3",
+    "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
+    "tokenizing": "--rounds 3",
+    "serve_overhead": "--rounds 3 --concurrencies 16",
+    "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "distillation": "--tasks sums --methods untrained,online_distill,sft --seconds 180",
-    "lisa_memory": "--intervals 30 --interval-steps 1 --tokens 256",
-    "expert_layer": "",
     "expert_adapters": "DATA/gsm8k_train_alpaca_format.json attention,2/4,2/32,16/32 attention,2/4,2/32,16/32 --cpus 1",
     "optimizer_step": "--rounds 2",
     "long_context": "--times 2 --types none,ntk",
@@ -46,17 +53,13 @@ RUNS = {
     "single_worker": "--rounds 1",
     "resume": "--steps 1",
     "cluster": "",
-    "tokenizing": "--rounds 1",
     "near_duplicates": "--rounds 1",
     "data_pipeline": "",
     "vocabulary": "",
     "sweep_overhead": "--trials 6 --bare 1 --peer 2 --only overhead",
-    "evaluation": "--data DATA/eval/llm-foundry --rows 60 --tasks arc_easy,openbook_qa",
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
     "generate_overhead": "--rows 200 --rounds 1",
-    "serve_overhead": "--quick --models tiny --skip ray_llm",
     "serve_scale": "--quick",
-    "serve_soak": "--minutes 4",
     "guard_cost": "",
     "request_drift": "",
     "open_charts": "",
@@ -66,9 +69,21 @@ RUNS = {
 INTRODUCTION = """\
 # Benchmarks
 
-Written by `make bench`. Each section is a script in `benchmarks/`, whose first lines describe the measurement. The
-speed of machines varies, so compare ratios, not absolute speeds. Most ratios are from one short round, so they are
-noisy; the defaults of the scripts measure longer. Nothing has run on a GPU yet: `make bench-gpu` measures one.
+All measurements ran on CPUs with small models. Nothing has run on a GPU yet: `make bench-gpu` measures one. The speed
+of machines varies, so compare ratios, not absolute speeds. `make bench` writes this page.
+
+## Comparisons
+
+Each comparison has three rounds, in which the two sides take turns in alternating order. Models compute in fp32 on both
+sides. The numbers are medians. The ratio is raylm's number divided by the other one of the same round, and the winner
+is better in all rounds. A difference that depends on a CPU would not carry over to a GPU. That column follows from the
+code of both sides, and is not measured.
+"""
+DETAILS = """\
+## All results
+
+Each section is a script in `benchmarks/`, whose first lines describe the measurement. A result describes the commit on
+which it was measured. Results without a range are mostly from one short round, so they are noisy.
 """
 
 
@@ -111,6 +126,12 @@ def stored_results() -> dict[str, dict[str, Any]]:
     return {name: json.loads(file.read_text()) for name, file in files.items() if file.is_file()}
 
 
+def list_unmeasured() -> list[str]:
+    """Returns the scripts that have no result, or one for other arguments than those in RUNS."""
+    results = stored_results()
+    return [name for name, arguments in RUNS.items() if results.get(name, {}).get("arguments") != arguments]
+
+
 def machine() -> str:
     """Returns the CPU, and the instructions on which the speed of models depends."""
     info = Path("/proc/cpuinfo")
@@ -122,24 +143,57 @@ def machine() -> str:
 
 
 def page() -> str:
-    """Returns the text of docs/benchmarks.md. It names the scripts that have no result, or one of another commit."""
+    """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
-    origins = {name: "commit {commit}, {date}, {machine}".format(**found) for name, found in results.items()}
-    usual = statistics.mode(origins.values())
-    parts = [INTRODUCTION, f"Measured on {usual}, unless a section names another commit.\n"]
+    parts = [INTRODUCTION, *describe_headlines(results), DETAILS]
     if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
-    for name, found in results.items():
+    for name, stored in results.items():
         script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
-        parts.append(f"## {name}.py\n\n{script.splitlines()[0]}\n")
-        parts += ["\n".join(table) + "\n" for table in tables(found["result"])]
-        notes = [f"`{found['arguments']}`"] * bool(found["arguments"]) + [origins[name]] * (origins[name] != usual)
-        parts.append(", ".join([*notes, f"{found['minutes']:g} minutes\n"]))
+        parts.append(f"### {name}.py\n\n{script.splitlines()[0]}\n")
+        parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
+        arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
+        parts.append("Measured on commit {commit}, {date}, {machine}.".format(**stored) + f"{arguments}\n")
     return "\n".join(parts)
 
 
+def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
+    """Returns the table of the comparisons, and a paragraph for each."""
+    table = "| | measured | raylm | compared with | ratio (range) | winner | depends on a CPU |\n" + "|---" * 7 + "|\n"
+    paragraphs = []
+    unmeasured = list_unmeasured()
+    for headline in HEADLINES:
+        cells = ["", headline.other, "not measured yet", ""]
+        if headline.script not in unmeasured:
+            cells = compare_sides(headline, results[headline.script]["result"]["rounds"][headline.quantity])
+        table += f"| {headline.title} | {headline.quantity} | {' | '.join(cells)} | {headline.depends_on_cpu} |\n"
+        link = f" [Details](#{headline.script}py)" if headline.script in results else ""
+        paragraphs.append(f"**{headline.title}.** {headline.measured} {headline.reason}{link}\n")
+    return [table, *paragraphs]
+
+
+def compare_sides(headline: Headline, rounds: dict[str, list[float]]) -> list[str]:
+    """Returns the cells of both medians, their ratio and the winner, which is the side that is better in all rounds."""
+    ours = rounds[headline.ours]
+    other = rounds[headline.other]
+    ratios = [mine / theirs for mine, theirs in zip(ours, other, strict=True)]
+    winner = "cannot tell"
+    if min(ratios) > 1 or max(ratios) < 1:
+        winner = headline.ours if (ratios[0] > 1) == (headline.better == "higher") else headline.other
+    medians = [shown(statistics.median(ours)), f"{headline.other}: {shown(statistics.median(other))}"]
+    return [*medians, format_range(ratios), winner]
+
+
+def format_range(values: Sequence[float]) -> str:
+    """Returns the median with the minimum and the maximum, such as `2.5 (2.4 to 2.7)`."""
+    return f"{shown(statistics.median(values))} ({shown(min(values))} to {shown(max(values))})"
+
+
 def tables(result: dict[str, Any]) -> Iterator[list[str]]:
-    """Yields a table of the single values, and one for the rows with the same columns."""
+    """Yields a table of the single values, and one for the rows with the same columns. `rounds` has further rows."""
+    result = dict(result)
+    for quantity, sides in result.pop("rounds", {}).items():
+        result[quantity] = {side: format_range(values) for side, values in sides.items()}
     single = {name: value for name, value in result.items() if not isinstance(value, dict | list)}
     if single:
         yield ["| | |", "|---|---|", *(f"| {name} | {shown(value)} |" for name, value in single.items())]
@@ -176,8 +230,7 @@ def main() -> None:
     if unknown := sorted(set(options.names) - set(RUNS)):
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
     commit = current_commit()
-    results = stored_results()
-    names = options.names or [name for name in RUNS if results.get(name, {}).get("commit") != commit]
+    names = options.names or list_unmeasured()
     if not DATA and (needing := [name for name in names if "DATA" in RUNS[name]]):
         parser.error(
             f"{' and '.join(needing)}: set RAYLM_SHARED to the folder with the datasets, or name other scripts."

@@ -105,8 +105,8 @@ def main() -> None:
     result = {
         name: {
             "seconds": statistics.median(seconds),
-            "slowest round": max(seconds),
-            "times as fast": peer_s / statistics.median(seconds),
+            "slowest round, s": max(seconds),
+            "speed / that of Plotly with all points": peer_s / statistics.median(seconds),
         }
         for name, seconds in rounds.items()
     }

@@ -8,7 +8,7 @@ optimizer that it replaces. Times are medians over rounds, without the first ste
 they are named, with few --layers: SOAP and GaLore, whose first step decomposes every matrix, Muon, whose library
 computes in bfloat16 on every CPU, and optimizers with paged state.
 
-The last line of stdout is one JSON object; `ratio` is the time of the library divided by that of raylm.
+The last line of stdout is one JSON object.
 """
 
 import argparse
@@ -164,7 +164,7 @@ def measure(name: str, named: list[tuple[str, Any]], rounds: int, device: str) -
     }
     if theirs:
         ratios = [their / our for our, their in zip(times["raylm"], times["library"], strict=True)]
-        measurements["ratio"] = round(statistics.median(ratios), 3)
+        measurements["time of library / raylm"] = round(statistics.median(ratios), 3)
     return measurements
 
 

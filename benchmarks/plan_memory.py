@@ -3,7 +3,7 @@
     python benchmarks/plan_memory.py [--only 5m-full-single,45m-full-fsdp] [--steps 3] [--tokens 512]
 
 Each case takes real steps in processes of its own, one a rank, and is measured on rank 0:
-  held       bytes of all tensors that Python can see between backward pass and update, each storage once
+  held       tensors before the update: all that Python can see after the backward pass, each storage once
   allocated  the most bytes that torch's CPU allocator had given out at any time, by its own account (a run of its own)
   resident   growth of the process's own memory (RssAnon: without files and what is shared) from after the imports on;
              freed memory is kept, as in a worker, so this is the peak, with what the C allocator loses to fragments
@@ -327,14 +327,14 @@ def main() -> None:
                 measured = measure(tree, steps=options.steps, tokens=tokens)
                 held = measured["held"]
                 row = {
-                    "held, MiB": round(held / 2**20),
-                    "planned / held": round(planned["held"] / (held - _bucket_bytes(config, size)), 3),
+                    "tensors before the update, MiB": round(held / 2**20),
+                    "planned / measured tensors": round(planned["held"] / (held - _bucket_bytes(config, size)), 3),
                 }
                 if config.training.precision == "fp32":
                     allocated = measure(tree, steps=options.steps, tokens=tokens, allocations=True)["allocated"]
-                    row["allocated, MiB"] = round(allocated / 2**20)
-                    row["planned / allocated"] = round(planned["peak"] / allocated, 3)
-                report[name] = row | {"resident, MiB": round(measured["peak"] / 2**20)}
+                    row["peak allocated, MiB"] = round(allocated / 2**20)
+                    row["planned / measured peak"] = round(planned["peak"] / allocated, 3)
+                report[name] = row | {"growth of the process, MiB": round(measured["peak"] / 2**20)}
                 print(name, report[name], flush=True)
     print(json.dumps(report))
 

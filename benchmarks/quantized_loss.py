@@ -37,16 +37,17 @@ def main() -> None:
             file.write_text("".join(json.dumps(json.loads(row.raw.text)) + "\n" for row in part))
         config = EvaluateConfig(model=options.model, data=str(held_out))
 
-        def measure(name: str, kind: str) -> None:
+        def measure(kind: str, method: str) -> None:
+            name = f"{kind}, {method}"
             raylm.quantize(options.model, Path(scratch, name), kind, str(known) if kind == "int4" else None)
-            losses[name] = measure_loss(Path(scratch, name), config).nll
+            losses[f"loss with {name}"] = measure_loss(Path(scratch, name), config).nll
             print(losses, flush=True)
 
-        losses = {"before": measure_loss(resolve_source_folder(options.model), config).nll}
+        losses = {"loss before quantizing": measure_loss(resolve_source_folder(options.model), config).nll}
         with mock.patch.object(quantize, "calibrate"):  # layers without a calibration are rounded
             for kind in filter(None, options.rounded.split(",")):
-                measure(f"{kind}, rounded", kind)
-        measure("int4", "int4")
+                measure(kind, "plain rounding")
+        measure("int4", "calibrated")
     print(json.dumps({name: round(loss, 4) for name, loss in losses.items()}))
 
 

@@ -197,8 +197,8 @@ def main() -> None:
     result = {
         "first step after a killed worker, s": round(worker, 1),
         "first step after a killed driver, s": round(driver, 1),
-        "time of a step that a checkpoint in the background adds": round(extra["async"] / step, 3),
-        "time of a step that a checkpoint adds": round(extra["sync"] / step, 3),
+        "delay by a checkpoint in the background / time of a step": round(extra["async"] / step, 3),
+        "delay by a blocking checkpoint / time of a step": round(extra["sync"] / step, 3),
     }
     print(json.dumps(result))
 

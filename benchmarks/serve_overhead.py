@@ -1,13 +1,11 @@
-"""Measures the overhead of `raylm serve` over vLLM's own server, with the same client and engine.
+"""Compares `raylm serve` with vLLM's own server, with the same client and engine: speed, start and memory.
 
-raylm's server has an API key and the access log, vLLM's has neither. Both run all the time, and the requests go to one
-of them at a time: vLLM, raylm, vLLM, raylm, …, vLLM. The ratio of a round compares raylm with the mean of the two vLLM
-measurements around it. The ratio of successive vLLM measurements shows the noise of the machine. The time from the
-command to the first answer, and the memory and CPU time of both idle servers are measured too. ray.serve.llm is
-compared with vLLM's server in the same way. The script prints tables, and then one JSON object.
+raylm's server has an API key and the access log, vLLM's has neither. Both compute in fp32. The servers take turns
+(rounds.py). A turn starts a server, measures it and stops it, because an idle server would slow down the other one.
+Completions are streamed. `--model tiny` has almost no computation, so it shows the largest overhead. `--ray-llm` adds
+ray.serve.llm. The last line of stdout is one JSON object.
 
-    python benchmarks/serve_overhead.py --quick
-    python benchmarks/serve_overhead.py --rounds 9
+    python benchmarks/serve_overhead.py [--model smollm2|tiny] [--rounds 3] [--concurrencies 1 16 64] [--ray-llm]
 """
 
 import argparse
@@ -21,31 +19,29 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import pairwise
+from functools import partial
+from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 import httpx
 import psutil
-import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.serving import ServeConfig
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
-from raylm.serving.server import run_server
 from tests.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
-CONCURRENCIES = (1, 16, 64)
-MODES = ("plain", "stream")
 KV_CACHE_BYTES = 2**30
 ON_CPU = not Path("/dev/nvidia0").exists()
 EAGER = ["--enforce-eager"] if ON_CPU else []  # as raylm's engine
 KEY = "sk-benchmark"
-FIGURES = ("throughput", "ttft", "gap_p99")
+NAME = "model"
+IDLE_S = 3
 
 
 @dataclass(frozen=True)
@@ -60,12 +56,10 @@ class Load:
 
 @dataclass(frozen=True)
 class Figures:
-    """tokens_per_second of all requests together; time_to_first_token_s a median (to the answer unless streamed);
-    gap_p99_s: the 99th percentile of the times between the pieces of a stream, 0 unless streamed."""
+    """tokens_per_second: of all requests together. time_to_first_token_s: a median; to the answer unless streamed."""
 
     tokens_per_second: float
     time_to_first_token_s: float
-    gap_p99_s: float
 
 
 async def measure(url: str, model: str, load: Load) -> Figures:
@@ -73,7 +67,6 @@ async def measure(url: str, model: str, load: Load) -> Figures:
     limits = httpx.Limits(max_connections=load.concurrency)
     waiting = asyncio.Semaphore(load.concurrency)
     first: list[float] = []
-    gaps: list[float] = []
 
     async def ask(client: httpx.AsyncClient, index: int) -> None:
         body = {
@@ -88,49 +81,15 @@ async def measure(url: str, model: str, load: Load) -> Figures:
             started = time.perf_counter()
             async with client.stream("POST", f"{url}/v1/completions", json=body) as response:
                 assert response.status_code == 200, await response.aread()
-                seen = 0.0
-                async for _ in response.aiter_raw():
-                    now = time.perf_counter()
-                    if not seen:
-                        first.append(now - started)
-                    elif load.stream:
-                        gaps.append(now - seen)
-                    seen = now
+                arrivals = [time.perf_counter() async for _ in response.aiter_raw()]
+                first.append(arrivals[0] - started)
 
     headers = {"Authorization": f"Bearer {KEY}"}
     async with httpx.AsyncClient(limits=limits, timeout=600, trust_env=False, headers=headers) as client:
         started = time.perf_counter()
         await asyncio.gather(*(ask(client, index) for index in range(load.requests)))
         seconds = time.perf_counter() - started
-    slowest = statistics.quantiles(gaps, n=100)[98] if len(gaps) > 1 else 0.0
-    return Figures(load.requests * load.max_tokens / seconds, statistics.median(first), slowest)
-
-
-def compare(bare: str, ours: str, model: str, load: Load, rounds: int) -> dict[str, Any]:
-    """Of ours to bare: the medians over rounds, and the middle half of the rounds; the same of bare to bare."""
-    bares = [asyncio.run(measure(bare, model, load))]
-    mine = []
-    for _ in range(rounds):
-        mine.append(asyncio.run(measure(ours, model, load)))
-        bares.append(asyncio.run(measure(bare, model, load)))
-    found: dict[str, Any] = {}
-    for name, field in zip(FIGURES, ("tokens_per_second", "time_to_first_token_s", "gap_p99_s"), strict=True):
-        around = [getattr(one, field) for one in bares]
-        if not all(around):
-            continue
-        pairs = list(pairwise(around))
-        ratios = [getattr(one, field) * 2 / sum(pair) for one, pair in zip(mine, pairs, strict=True)]
-        noise = [after / before for before, after in pairs]
-        found |= {name: _spread(ratios), f"bare_{name}": _spread(noise)}
-    return found
-
-
-def _spread(ratios: Sequence[float]) -> list[float]:
-    """First quartile, median and third quartile."""
-    if len(ratios) == 1:
-        return [round(ratios[0], 3)] * 3
-    low, middle, high = statistics.quantiles(ratios, n=4, method="inclusive")
-    return [round(low, 3), round(middle, 3), round(high, 3)]
+    return Figures(load.requests * load.max_tokens / seconds, statistics.median(first))
 
 
 def tiny_model(folder: Path) -> str:
@@ -154,18 +113,6 @@ def tiny_model(folder: Path) -> str:
     LlamaForCausalLM(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)
-
-
-@contextmanager
-def bare_server(config: ServeConfig, name: str) -> Iterator[str]:
-    """vLLM's own server with the arguments and variables of our replica's engine. Yields its address."""
-    port = free_port()
-    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", config.model]
-    command += ["--served-model-name", name, "--dtype", config.dtype, *EAGER]
-    command += ["--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", str(config.max_model_len)]
-    command += ["--host", "127.0.0.1", "--port", str(port), "--disable-uvicorn-access-log"]
-    with running(command, os.environ | make_replica_environment(config, on_cpu=ON_CPU), port):
-        yield f"http://127.0.0.1:{port}"
 
 
 @contextmanager
@@ -199,29 +146,8 @@ def config_of(name: str, folder: str) -> ServeConfig:
         port=free_port(),
         dtype="float32",
         kv_cache_gib=KV_CACHE_BYTES / 2**30,
-        engine={"gpu_memory_utilization": 0.4} if torch.cuda.is_available() else {},  # both servers on one GPU
         max_model_len=1024,
     )
-
-
-def benchmark_model(name: str, folder: str, loads: list[Load], rounds: int) -> dict[str, dict[str, Any]]:
-    """The ratios of one model as {mode: {concurrency: ...}}; prints a row for each."""
-    config = config_of(name, folder)
-    os.environ["VLLM_API_KEY"] = KEY
-    with run_server(config) as ours:
-        del os.environ["VLLM_API_KEY"]
-        assert httpx.get(f"{ours.url}/v1/models", trust_env=False).status_code == 401, "the key is not asked for"
-        with bare_server(config, name) as bare:
-            return compare_loads(name, bare, ours.url, loads, rounds)
-
-
-def benchmark_ray_llm(folder: str, loads: list[Load], rounds: int) -> dict[str, dict[str, Any]]:
-    """The same for ray.serve.llm as it comes, with the tiny model."""
-    config = config_of("tiny", folder)
-    port = free_port()
-    command = [sys.executable, __file__, "--ray-llm-server", folder, str(port)]
-    with bare_server(config, "tiny") as bare, running(command, os.environ, port):
-        return compare_loads("tiny", bare, f"http://127.0.0.1:{port}", loads, rounds)
 
 
 def run_ray_llm(folder: str, port: int) -> None:
@@ -230,11 +156,11 @@ def run_ray_llm(folder: str, port: int) -> None:
     from ray import serve
     from ray.serve.llm import LLMConfig, build_openai_app
 
-    config = config_of("tiny", folder)
+    config = config_of(NAME, folder)
     ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
     serve.start(http_options={"host": "127.0.0.1", "port": port})
     model = LLMConfig(
-        model_loading_config={"model_id": "tiny", "model_source": folder},
+        model_loading_config={"model_id": NAME, "model_source": folder},
         engine_kwargs={
             "dtype": config.dtype,
             "enforce_eager": ON_CPU,
@@ -247,119 +173,80 @@ def run_ray_llm(folder: str, port: int) -> None:
     serve.run(build_openai_app({"llm_configs": [model]}), blocking=True)
 
 
-def compare_loads(name: str, bare: str, other: str, loads: list[Load], rounds: int) -> dict[str, dict[str, Any]]:
-    """`compare` for each load, after a few requests to warm up; prints a row for each."""
-    table: dict[str, dict[str, Any]] = {mode: {} for mode in MODES}
-    for url in (bare, other):
-        asyncio.run(measure(url, name, Load(concurrency=4, stream=True, requests=8, max_tokens=8)))
-    for load in loads:
-        mode = "stream" if load.stream else "plain"
-        found = table[mode][str(load.concurrency)] = compare(bare, other, name, load, rounds)
-        cells = "  ".join(
-            f"{found[figure][1]:.2f} ({found[figure][0]:.2f}-{found[figure][2]:.2f}; {found[f'bare_{figure}'][1]:.2f})"
-            for figure in FIGURES
-            if figure in found
-        )
-        print(f"{name:8} {mode:7} {load.concurrency:3}  {cells}", flush=True)
-    return table
+def build_command(server: str, config: ServeConfig) -> tuple[list[str], dict[str, str]]:
+    """Returns the command and the variables of a server. All have the engine settings of raylm's replica."""
+    if server == "raylm":
+        command = [sys.executable, "-c", "from raylm.cli import main; main()", "serve", config.model]
+        command += [
+            f"{key}={getattr(config, key)}" for key in ("name", "port", "dtype", "kv_cache_gib", "max_model_len")
+        ]
+        return command, {"VLLM_API_KEY": KEY}
+    if server == "ray.serve.llm":
+        return [sys.executable, __file__, "--ray-llm-server", config.model, str(config.port)], {}
+    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", config.model]
+    command += ["--served-model-name", NAME, "--dtype", config.dtype, *EAGER]
+    command += ["--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", str(config.max_model_len)]
+    command += ["--host", "127.0.0.1", "--port", str(config.port), "--disable-uvicorn-access-log"]
+    return command, dict(make_replica_environment(config, on_cpu=ON_CPU))
 
 
-def measure_start(folder: str) -> dict[str, dict[str, float]]:
-    """Of `raylm serve` and of the bare server: seconds to the first answer, and idle, MiB and share of a core."""
-    config = config_of("tiny", folder)
-    environment = os.environ | make_replica_environment(config, on_cpu=ON_CPU)
-    bare = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", folder, "--dtype", "float32"]
-    bare += [*EAGER, "--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", "1024", "--port"]
-    ours = [
-        sys.executable,
-        "-c",
-        "from raylm.cli import main; main()",
-        "serve",
-        folder,
-        "dtype=float32",
-        "kv_cache_gib=1",
-        "max_model_len=1024",
-    ]
-    found = {}
-    for name, command in (("bare", bare), ("raylm", ours)):
-        port = free_port()
-        command += [str(port)] if name == "bare" else [f"port={port}"]
-        started = time.perf_counter()
-        with running(command, environment if name == "bare" else os.environ | {"VLLM_API_KEY": KEY}, port) as process:
-            ready = round(time.perf_counter() - started, 1)
-            found["vLLM" if name == "bare" else name] = {"first answer, s": ready, **_idle(process)}
-            print(f"start, {name}: {list(found.values())[-1]}", flush=True)
-    return found
+def measure_server(server: str, folder: str, loads: Sequence[Load]) -> dict[str, float]:
+    """Starts a server, measures it and stops it. Returns the measurements by their labels."""
+    config = config_of(NAME, folder)
+    command, variables = build_command(server, config)
+    url = f"http://127.0.0.1:{config.port}"
+    started = time.perf_counter()
+    with running(command, os.environ | variables, config.port) as process:
+        results = {"seconds to start": time.perf_counter() - started}
+        asyncio.run(measure(url, NAME, Load(concurrency=4, stream=True, requests=4, max_tokens=4)))
+        for load in loads:
+            figures = asyncio.run(measure(url, NAME, load))
+            suffix = f"{load.concurrency} at a time"
+            results[f"tokens/s, {suffix}"] = figures.tokens_per_second
+            results[f"seconds to the first token, {suffix}"] = figures.time_to_first_token_s
+        return results | measure_idle(process)
 
 
-def _idle(process: psutil.Process, *, settle_s: float = 10, seconds: float = 20) -> dict[str, float]:
-    """Proportional memory of a process and all below it, in MiB, and the share of a core that they take."""
-    time.sleep(settle_s)
-    family = [process, *process.children(recursive=True)]
-    before = {one: one.cpu_times() for one in family}
-    time.sleep(seconds)
-    took = memory = 0.0
-    for one, times in before.items():
-        if one.is_running():
-            took += sum(one.cpu_times()[:2]) - sum(times[:2])
-            memory += one.memory_full_info().pss / 2**20
-    return {"idle, MiB": round(memory), "idle, cores": round(took / seconds, 3)}
-
-
-def loads_of(name: str, concurrencies: Sequence[int]) -> list[Load]:
-    """Some seconds for each measurement: the real model gets fewer and shorter answers."""
-    max_tokens, per_slot = (64, 4) if name == "tiny" else (32, 1)
-    return [
-        Load(concurrency, stream, max(concurrency * per_slot, 3), max_tokens)
-        for stream in (False, True)
-        for concurrency in concurrencies
-    ]
+def measure_idle(process: psutil.Process) -> dict[str, float]:
+    """Returns the proportional memory of a process and its descendants, and the cores that they use."""
+    before = {}
+    for member in (process, *process.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            before[member] = sum(member.cpu_times()[:2])
+    time.sleep(IDLE_S)
+    cpu_s = 0.0
+    memory_mib = 0.0
+    for member, earlier_s in before.items():
+        with suppress(psutil.NoSuchProcess):
+            cpu_s += sum(member.cpu_times()[:2]) - earlier_s
+    for member in before:  # after the times, because it is slow
+        with suppress(psutil.NoSuchProcess):
+            memory_mib += member.memory_full_info().pss / 2**20
+    return {"MiB of all processes": memory_mib, "cores used without requests": cpu_s / IDLE_S}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--models", nargs="+", choices=["tiny", "smollm2"], default=["tiny", "smollm2"])
-    parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--concurrencies", type=int, nargs="+", choices=CONCURRENCIES, default=CONCURRENCIES)
-    parser.add_argument("--quick", action="store_true", help="one round, at most 16 at once")
-    parser.add_argument("--skip", nargs="*", choices=["start", "ray_llm"], default=[], help="parts to leave out")
+    parser.add_argument("--model", choices=["smollm2", "tiny"], default="smollm2")
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    parser.add_argument("--concurrencies", type=int, nargs="+", default=[1, 16, 64])
+    parser.add_argument("--waves", type=int, default=2, help="requests of a load, as a multiple of its concurrency")
+    parser.add_argument("--max-tokens", type=int, default=32)
+    parser.add_argument("--ray-llm", action="store_true", help="also measure ray.serve.llm")
     parser.add_argument("--ray-llm-server", nargs=2, metavar=("FOLDER", "PORT"), help=argparse.SUPPRESS)
     options = parser.parse_args()
     logging.basicConfig(level=logging.WARNING)
     if options.ray_llm_server:
         run_ray_llm(options.ray_llm_server[0], int(options.ray_llm_server[1]))
         return
-    rounds = 1 if options.quick else options.rounds
-    concurrencies = [one for one in options.concurrencies if one <= 16 or not options.quick]
-    result: dict[str, Any] = {}
+    loads = [Load(count, True, count * options.waves, options.max_tokens) for count in options.concurrencies]
+    servers = ["raylm", "vLLM", "ray.serve.llm"] if options.ray_llm else ["raylm", "vLLM"]
     with tempfile.TemporaryDirectory() as scratch:
-        tiny = tiny_model(Path(scratch) / "tiny")
-        if "start" not in options.skip:
-            result |= measure_start(tiny)
-        print(
-            "model    mode    at once  throughput, TTFT p50, gap p99: median of ours to bare (quartiles; bare to bare)"
-        )
-        for name in options.models:
-            folder = tiny if name == "tiny" else str(resolve_model_folder(SMOLLM2))
-            result |= rows_of(name, benchmark_model(name, folder, loads_of(name, concurrencies), rounds))
-        if "ray_llm" not in options.skip:
-            print("ray.serve.llm as it comes, to the bare server", flush=True)
-            found = benchmark_ray_llm(tiny, loads_of("tiny", concurrencies), max(1, rounds // 3))
-            result |= rows_of("ray.serve.llm", found)
-    print(json.dumps(result))
-
-
-def rows_of(name: str, table: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, float]]:
-    """Returns the medians as one row for each load."""
-    titles = {"throughput": "throughput", "ttft": "time to first token", "gap_p99": "p99 between chunks"}
-    titles["bare_throughput"] = "vLLM / vLLM, throughput"
-    return {
-        f"{name}, {'streamed' if mode == 'stream' else 'complete'}, {count} at once": {
-            title: found[figure][1] for figure, title in titles.items() if figure in found
-        }
-        for mode, loads in table.items()
-        for count, found in loads.items()
-    }
+        folder = tiny_model(Path(scratch) / "tiny") if options.model == "tiny" else resolve_model_folder(SMOLLM2)
+        results = take_turns({name: partial(measure_server, name, folder, loads) for name in servers}, options.rounds)
+    print(
+        json.dumps({"rounds": {label: summarize_rounds(results, itemgetter(label)) for label in results["raylm"][0]}})
+    )
 
 
 if __name__ == "__main__":

@@ -106,9 +106,9 @@ def main() -> None:
     for name in cases:
         passive = f"{name.partition(', ')[0]}, passive"
         result[name] = {
-            "first step after, s": round(first_s[name], 1),
+            "time to the first step, s": round(first_s[name], 1),
             "step, s": round(step_s[name], 3),
-            "step over passive": round(step_s[name] / step_s[passive], 2),
+            "step time / that with passive threads": round(step_s[name] / step_s[passive], 2),
         }
     print(json.dumps(result))
 

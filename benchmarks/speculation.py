@@ -230,9 +230,9 @@ def main() -> None:
         json.dumps(
             {
                 f"{kind}, {concurrency} at once": {
-                    "speed": row["speed_up"],
-                    "accepted": row["acceptance_rate"],
-                    "tokens per pass": row["mean_accepted_length"],
+                    "tokens/s with / without speculation": row["speed_up"],
+                    "fraction of proposed tokens accepted": row["acceptance_rate"],
+                    "tokens per forward pass": row["mean_accepted_length"],
                 }
                 for concurrency, found in table.items()
                 for kind, row in found["kinds"].items()

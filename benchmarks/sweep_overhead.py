@@ -201,18 +201,20 @@ def _measure(folder: Path, base: dict[str, Any], options: argparse.Namespace, re
     bare = _bare(folder, base, options.bare)
     mean = statistics.mean(bare)
     print(f"bare trainings: {', '.join(f'{one:.1f}' for one in bare)} s", flush=True)
-    result["a sweep, compared with its trainings"] = round(full["seconds"] / (mean * options.trials / concurrency), 3)
-    result["trainings at once, compared with a single one"] = round(_together(folder, base, concurrency) / mean, 3)
+    result["time of a sweep / ideal time of its trainings"] = round(
+        full["seconds"] / (mean * options.trials / concurrency), 3
+    )
+    result["time of concurrent trainings / a single training"] = round(_together(folder, base, concurrency) / mean, 3)
     result["start of a trial, s"] = round(full["start_s"], 2)
-    result["a training, s"] = round(mean, 2)
+    result["a single training, s"] = round(mean, 2)
     result["all trials, s"] = round(full["seconds"], 1)
     result["the whole sweep, s"] = round(full["whole"], 1)
     if options.peer:
         peer = _peer(folder, base, rates[: options.peer], concurrency)
         print(f"plain Ray Tune: {peer}", flush=True)
         share = full["whole"] * options.peer / options.trials
-        result["plain Ray Tune, compared with the sweep"] = round(peer["seconds"] / share, 2)
-        result["start with plain Ray Tune, s"] = round(peer["start_s"], 2)
+        result["time per trial of plain Ray Tune / raylm"] = round(peer["seconds"] / share, 2)
+        result["start of a trial with plain Ray Tune, s"] = round(peer["start_s"], 2)
 
 
 def _measure_asha(folder: Path, base: dict[str, Any], options: argparse.Namespace, result: dict[str, Any]) -> None:

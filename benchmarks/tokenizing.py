@@ -7,11 +7,10 @@ All three tokenize the same conversations with the same ChatML template and byte
 - `datasets.map` with `apply_chat_template` and two processes, without the time of their start
 - raylm on a Ray with two CPUs: it indexes the file, tokenizes its pieces, and writes them to an empty cache
 
-raylm tokenizes the file twice in each round. The first pass gives the tokens per CPU second of all processes, including
-the start of Ray and of its workers. The second pass finds the workers running, and gives the tokens/s for the
-comparisons. Each number is the median over rounds in which the three take turns. If RAYLM_SHARED is set, it contains
-the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they are generated. The last line of
-stdout is one JSON object.
+raylm tokenizes the file twice in each round, on a new Ray. The first pass includes the start of Ray and of its workers.
+The second pass finds the workers running, and is compared with the others. The three take turns (rounds.py). If
+RAYLM_SHARED is set, it contains the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they
+are generated. The last line of stdout is one JSON object.
 """
 
 import argparse
@@ -23,19 +22,18 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
-from statistics import median
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from benchmarks.rounds import NUM_ROUNDS, take_turns
 from raylm.config.data import DataConfig
-from raylm.data.sources.pieces import scan_range
 from raylm.utils.cluster import connect_to_ray, set_default_variables
 
 if TYPE_CHECKING:
@@ -68,17 +66,6 @@ class ProcessUsage:
     name: str = ""
     cpu_s: float = 0.0
     peak_mib: float = 0.0
-
-
-@dataclass(slots=True)
-class TokenizingRates:
-    """The measurements of each round. All are tokens/s by the clock, unless their names have another unit."""
-
-    alone: list[float] = field(default_factory=list)
-    datasets_map: list[float] = field(default_factory=list)
-    raylm: list[float] = field(default_factory=list)
-    raylm_per_cpu_s: list[float] = field(default_factory=list)
-    index_bytes_per_cpu_s: list[float] = field(default_factory=list)
 
 
 @contextmanager
@@ -190,13 +177,6 @@ def measure_datasets_map(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[C
     return sum(map(len, tokenized["input_ids"])) / (seconds[1] - seconds[0])
 
 
-def measure_index(file: Path) -> float:
-    """Returns the bytes per CPU second with which the pieces of JSON Lines are found."""
-    started = time.process_time()
-    pieces = list(scan_range(0, str(file), 0, file.stat().st_size, DataConfig.model_fields["piece_bytes"].default))
-    return sum(piece.num_bytes for piece in pieces) / (time.process_time() - started)
-
-
 def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
     """Reads all windows of a file with an empty cache, as a run with `training.num_epochs` does. Returns the number of
     tokens."""
@@ -212,52 +192,43 @@ def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
 
 
 def measure_raylm(file: Path, tokenizer_folder: Path) -> tuple[float, float]:
-    """Returns the tokens per CPU second of a first pass on a new Ray, and the tokens/s of a second pass."""
-    with ExitStack() as stack:
-        with watch_processes() as usages:
-            stack.enter_context(connect_to_ray(None, num_cpus=NUM_CPUS))
-            num_tokens = tokenize_with_raylm(file, tokenizer_folder)
-        cpu_s = sum(usage.cpu_s for usage in usages.values())
-        started = time.perf_counter()
+    """Returns the tokens/s of a first pass that starts a new Ray, and those of a second pass."""
+    started = time.perf_counter()
+    with connect_to_ray(None, num_cpus=NUM_CPUS):
+        num_tokens = tokenize_with_raylm(file, tokenizer_folder)
+        repeated = time.perf_counter()
         tokenize_with_raylm(file, tokenizer_folder)
-        return num_tokens / cpu_s, num_tokens / (time.perf_counter() - started)
+        return num_tokens / (repeated - started), num_tokens / (time.perf_counter() - repeated)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokenizer")
     parser.add_argument("--rows", type=int, default=34_000)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     options = parser.parse_args()
     chats = list(islice(cycle(load_chats()), options.rows))
     tokenizer = load_tokenizer(chats, options.tokenizer)
-    rates = TokenizingRates()
+    first_pass_rates: list[float] = []
     with tempfile.TemporaryDirectory() as scratch:
         file = Path(scratch) / "chats.jsonl"
         file.write_text("".join(format_rows(chats)))
         tokenizer_folder = Path(scratch) / "tokenizer"
         tokenizer.save_pretrained(tokenizer_folder)
         gc.freeze()  # else each garbage collection would visit all conversations
-        for number in range(options.rounds):
-            rates.alone.append(measure_tokenizer(tokenizer, chats))
-            rates.datasets_map.append(measure_datasets_map(tokenizer, chats))
-            rates.index_bytes_per_cpu_s += [measure_index(file) for _ in range(3)]
-            per_cpu_s, per_s = measure_raylm(file, tokenizer_folder)
-            rates.raylm_per_cpu_s.append(per_cpu_s)
-            rates.raylm.append(per_s)
-            print(
-                f"round {number}: tokenizer alone {rates.alone[-1]:,.0f}, datasets.map {rates.datasets_map[-1]:,.0f}, "
-                f"raylm {per_s:,.0f} tokens/s",
-                flush=True,
-            )
-    result = {
-        "raylm, tokens/s": round(median(rates.raylm)),
-        "compared with the tokenizer alone": round(median(rates.raylm) / median(rates.alone), 3),
-        "compared with datasets.map": round(median(rates.raylm) / median(rates.datasets_map), 3),
-        "tokens per CPU s of all processes, with their start": round(median(rates.raylm_per_cpu_s)),
-        "indexing, MB per CPU s": round(median(rates.index_bytes_per_cpu_s) / 1e6),
-    }
-    print(json.dumps(result))
+
+        def measure_second_pass() -> float:
+            first, second = measure_raylm(file, tokenizer_folder)
+            first_pass_rates.append(first)
+            return second
+
+        turns = {
+            "raylm": measure_second_pass,
+            "datasets.map": lambda: measure_datasets_map(tokenizer, chats),
+            "the tokenizer alone": lambda: measure_tokenizer(tokenizer, chats),
+        }
+        rates = take_turns(turns, options.rounds)
+    print(json.dumps({"rounds": {"tokens/s": {**rates, "raylm, with the start of Ray": first_pass_rates}}}))
 
 
 if __name__ == "__main__":

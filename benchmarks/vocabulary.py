@@ -105,11 +105,18 @@ def main() -> None:
                 )
     names = {
         "before": "tokens/character before",
-        "after": "after",
-        "ratio": "ratio",
-        "other_ratio": "ratio, other text",
+        "after": "tokens/character after",
+        "ratio": "after / before",
+        "other_ratio": "after / before, text in another language",
     }
-    print(json.dumps({f"{row['tokenizer']}, {row['pieces']}": {names[key]: row[key] for key in names} for row in rows}))
+    print(
+        json.dumps(
+            {
+                f"{row['tokenizer']} with {row['pieces']} new tokens": {names[key]: row[key] for key in names}
+                for row in rows
+            }
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -1,11 +1,34 @@
-"""benchmarks/measure.py: the page has the stored results of all scripts, and a failed script has no result."""
+"""benchmarks/: the page has the stored results, a failed script has no result, and sides take turns."""
 
 import json
+from dataclasses import replace
+from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from benchmarks import measure
+from benchmarks.headlines import HEADLINES, Headline
+from benchmarks.rounds import Program, start_sides, take_turns
+
+SPEED = Headline(
+    title="Speed",
+    script="third",
+    quantity="rows/s",
+    better="higher",
+    other="peer",
+    measured="Both read rows.",
+    depends_on_cpu="no",
+    reason="Reading needs no GPU.",
+)
+SIDE = """
+import sys
+from benchmarks.rounds import end_turn
+for step in range(int(sys.argv[1])):
+    end_turn({"step": step})
+sys.exit(sys.argv[2] or None)
+"""
 
 
 def test_the_page_is_written_from_the_stored_results() -> None:
@@ -13,9 +36,14 @@ def test_the_page_is_written_from_the_stored_results() -> None:
 
 
 def test_every_script_is_measured() -> None:
-    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("*.py")} - {"measure"}
+    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("*.py")} - {"measure", "headlines", "rounds"}
     assert scripts == set(measure.RUNS)
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
+
+
+def test_there_are_at_most_ten_comparisons_of_three_rounds() -> None:
+    assert len(HEADLINES) <= 10
+    assert all("--rounds 3" in measure.RUNS[headline.script] for headline in HEADLINES)
 
 
 @pytest.fixture
@@ -24,7 +52,7 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     programs = {
         "first": """print("starting"); print('{"ratio": 2.5}')""",
         "second": """print('{"tiny": {"tokens/s": 1234.5}}')""",
-        "third": "print('{}')",
+        "third": """print('{"rounds": {"rows/s": {"raylm": [8, 30, 10], "peer": [4, 10, 2]}}}')""",
         "crashing": "print('{}'); raise SystemExit(1)",
         "silent": "",
     }
@@ -32,6 +60,7 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name, program in programs.items():
         (tmp_path / f"benchmarks/{name}.py").write_text(f'"""The {name} script."""\n{program}')
     monkeypatch.setattr(measure, "RUNS", dict.fromkeys(programs, ""))
+    monkeypatch.setattr(measure, "HEADLINES", [SPEED])
     for name, path in {"ROOT": tmp_path, "RESULTS": tmp_path / "results", "PAGE": tmp_path / "page.md"}.items():
         monkeypatch.setattr(measure, name, path)
     return measure.PAGE
@@ -43,14 +72,59 @@ def test_a_failed_script_has_no_result(name: str, page: Path) -> None:
     assert measure.stored_results() == {}
 
 
-def test_the_page_names_other_commits_and_missing_results(page: Path) -> None:
-    for name, commit in (("first", "old"), ("second", "new"), ("third", "new")):
+def test_the_page_names_commits_and_missing_results(page: Path) -> None:
+    for name, commit in (("first", "old"), ("second", "new")):
         assert measure.measure(name, commit)
-    introduction, first, second, _ = page.read_text().split("\n## ")
-    assert "Measured on commit new" in introduction
-    assert "Not measured yet: `crashing.py`, `silent.py`." in introduction
+    introduction, first, second = page.read_text().split("\n### ")
+    assert "| Speed | rows/s |  | peer | not measured yet |  | no |" in introduction
+    assert "Not measured yet: `third.py`, `crashing.py`, `silent.py`." in introduction
     assert "| ratio | 2.5 |" in first
     assert "commit old" in first
     assert "| tiny | 1,234 |" in second
-    assert "commit" not in second
+    assert "commit new" in second
     assert json.loads((measure.RESULTS / "first.json").read_text())["result"] == {"ratio": 2.5}
+
+
+def test_other_arguments_make_a_result_stale_and_another_commit_does_not(page: Path) -> None:
+    assert measure.measure("first", "old")
+    assert measure.measure("third", "new")
+    assert measure.list_unmeasured() == ["second", "crashing", "silent"]
+    measure.RUNS["third"] = "--rows 5"
+    assert "third" in measure.list_unmeasured()
+    assert "| not measured yet |" in measure.page()
+
+
+def test_the_ratio_is_the_median_of_the_ratios_of_the_rounds(page: Path) -> None:
+    assert measure.measure("third", "abc")
+    assert "| Speed | rows/s | 10 | peer: 4 | 3 (2 to 5) | raylm | no |" in page.read_text()
+    assert "| rows/s | 10 (8 to 30) | 4 (2 to 10) |" in page.read_text()
+
+
+@pytest.mark.parametrize(
+    ("headline", "ours", "winner"),
+    [
+        (SPEED, [0.7, 0.8, 0.9], "peer"),
+        (SPEED, [0.9, 2.0, 3.0], "cannot tell"),
+        (replace(SPEED, better="lower"), [0.7, 0.8, 0.9], "raylm"),
+        (replace(SPEED, better="lower"), [1.1, 2.0, 3.0], "peer"),
+    ],
+)
+def test_the_winner_is_better_in_all_rounds(headline: Headline, ours: list[float], winner: str) -> None:
+    assert measure.compare_sides(headline, {"raylm": ours, "peer": [1.0, 1.0, 1.0]})[-1] == winner
+
+
+def test_the_order_of_the_sides_alternates() -> None:
+    call = partial(next, count())
+    assert take_turns({"one": call, "other": call}, 3) == {"one": [0, 3, 4], "other": [1, 2, 5]}
+
+
+def test_a_side_takes_its_first_step_outside_of_the_rounds() -> None:
+    with start_sides({"one": Program(["-c", SIDE, "3", ""])}) as sides:
+        assert sides["one"].take_steps(2) == [{"step": 1}, {"step": 2}]
+
+
+@pytest.mark.parametrize("num_steps", ["0", "1", "2"])
+def test_a_side_that_fails_ends_the_comparison_with_its_log(num_steps: str) -> None:
+    program = Program(["-c", SIDE, num_steps, "no memory"])
+    with pytest.raises(SystemExit, match="one failed:\nno memory"), start_sides({"one": program}) as sides:
+        sides["one"].take_steps(1)

@@ -22,8 +22,8 @@ def main() -> None:
     size = parser.parse_args().size
     commands = {
         "strategies": ["gpu/train.py", "--size", size, "--methods", "ddp,fsdp,full,lora,lisa", "--steps", "6"],
-        "trl": ["sft_throughput.py", "--quick", "--models", "45m" if size == "tiny" else "smollm2"],
-        "vllm": ["serve_overhead.py", "--quick", "--skip", "ray_llm", "--models", "tiny"],
+        "trl": ["sft_throughput.py", "--precision", "bf16", "--model", "45m" if size == "tiny" else "smollm2"],
+        "vllm": ["serve_overhead.py", "--rounds", "1", "--model", "tiny"],
     }
     failed = []
     for name, (script, *options) in commands.items():

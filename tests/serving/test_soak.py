@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "benchmarks" / "serve_soak.py"
+SCRIPT = Path(__file__).with_name("soak.py")
 MINUTES = 4
 ALLOWED_MIB = 25
 """For a kind of process in the half of the time that is compared; Python's own memory moves by a few."""

@@ -1,11 +1,11 @@
-"""Checks whether the memory of a server's processes grows under constant load.
+"""The program of test_soak.py: measures how the memory of a server's processes grows under constant load.
 
 Sends eight requests at a time to a tiny model: streams, complete answers, requests whose client disconnects, and
 requests that are refused. The model is tiny, so that the server and not the engine does most of the work. Prints a line
 per minute, and then one JSON object: the results of the requests, and how much the resident memory of each kind of
 process has grown in the second half.
 
-    python benchmarks/serve_soak.py --minutes 10
+    python tests/serving/soak.py --minutes 10
 """
 
 import argparse
@@ -21,7 +21,7 @@ from typing import Any
 import httpx
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 from raylm.config.serving import ServeConfig
 from raylm.serving.server import run_server
 from tests.ports import free_port

@@ -1,0 +1,146 @@
+"""The comparisons with which docs/benchmarks.md begins. Not a benchmark: measure.py writes the page from this table."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, kw_only=True)
+class Headline:
+    """A comparison of two sides, whose numbers a script prints as `{"rounds": {quantity: {side: [one per round]}}}`.
+
+    measured: one sentence on what was measured.
+    depends_on_cpu: whether the difference would be gone on a GPU. It follows from the code of both sides, as `reason`
+        explains, and is not measured.
+    """
+
+    title: str
+    script: str
+    quantity: str
+    better: Literal["higher", "lower"]
+    ours: str = "raylm"
+    other: str
+    measured: str
+    depends_on_cpu: Literal["yes", "partly", "no"]
+    reason: str
+
+
+HEADLINES = (
+    Headline(
+        title="Supervised fine-tuning",
+        script="sft_throughput",
+        quantity="tokens/s",
+        better="higher",
+        other="TRL",
+        measured="Both train all weights of SmolLM2-135M on GSM8K conversations, packed into rows of 1,024 tokens.",
+        depends_on_cpu="yes",
+        reason="On a CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed "
+        "conversations and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere.",
+    ),
+    Headline(
+        title="DPO",
+        script="alignment_vs_trl",
+        quantity="pairs/s",
+        better="higher",
+        other="TRL",
+        measured="Both train a Llama with 45M parameters on the same preference pairs of different lengths, four per "
+        "step.",
+        depends_on_cpu="partly",
+        reason="TRL pads the pairs and computes each prompt twice on any device. Only on a CPU, it also runs the "
+        "output layer on prompts and padding, and this layer is more than half of this model.",
+    ),
+    Headline(
+        title="GRPO",
+        script="grpo_vs_trl",
+        quantity="CPU seconds per step",
+        better="lower",
+        other="TRL",
+        measured="In a step, SmolLM2-135M generates 8 completions of up to 24 tokens for each of 8 prompts, and a LoRA "
+        "adapter is trained on them.",
+        depends_on_cpu="partly",
+        reason="raylm generates with vLLM, and TRL with Transformers here, but on a GPU it can use vLLM too. On any "
+        "device, TRL's training computes a prompt once per completion, and raylm's shares it.",
+    ),
+    Headline(
+        title="Memory of LISA",
+        script="lisa_memory",
+        quantity="MiB of weights, gradients and optimizer state",
+        better="lower",
+        ours="LISA",
+        other="full fine-tuning",
+        measured="raylm trains SmolLM2-135M with AdamW, either 2 of its 30 blocks and the embedding at a time, or all "
+        "weights.",
+        depends_on_cpu="no",
+        reason="Frozen blocks have no gradients and no optimizer state on any device. Activations are not counted.",
+    ),
+    Headline(
+        title="Speed of LISA",
+        script="lisa_memory",
+        quantity="tokens/s",
+        better="higher",
+        ours="LISA",
+        other="LoRA",
+        measured="raylm trains SmolLM2-135M on up to 256 tokens per step, with LISA on 2 of 30 blocks, or with LoRA of "
+        "rank 128.",
+        depends_on_cpu="no",
+        reason="LISA has no products with adapters on any device. Their share of a step is smaller with a lower rank "
+        "or a wider model.",
+    ),
+    Headline(
+        title="LoRA on experts",
+        script="expert_layer",
+        quantity="CPU seconds per pass",
+        better="lower",
+        other="PEFT",
+        measured="Both run a forward and a backward pass through 16 experts of the size of Qwen3-30B-A3B's, with "
+        "adapters of rank 2.",
+        depends_on_cpu="no",
+        reason="On any device, PEFT adds the adapters to a copy of all experts and computes the full gradient of this "
+        "copy. raylm multiplies by the small matrices.",
+    ),
+    Headline(
+        title="Multiple-choice evaluation",
+        script="evaluation",
+        quantity="questions/s",
+        better="higher",
+        other="lm-eval",
+        measured="Both score the choices of 60 questions of ARC-Easy with SmolLM2-135M, lm-evaluation-harness at the "
+        "fastest of three batch sizes.",
+        depends_on_cpu="partly",
+        reason="raylm computes a question once for all its choices, without padding, on any device. Fewer tokens save "
+        "time only if the device is fully used, and short questions with a small model do not fill a GPU.",
+    ),
+    Headline(
+        title="Tokenizing",
+        script="tokenizing",
+        quantity="tokens/s",
+        better="higher",
+        other="datasets.map",
+        measured="Both turn 34,000 conversations into tokens and loss masks with two running processes, and raylm also "
+        "parses the file and writes its cache.",
+        depends_on_cpu="no",
+        reason="A machine with GPUs also tokenizes on its CPUs.",
+    ),
+    Headline(
+        title="Serving",
+        script="serve_overhead",
+        quantity="tokens/s, 16 at a time",
+        better="higher",
+        other="vLLM",
+        measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream completions of 32 "
+        "tokens from SmolLM2-135M.",
+        depends_on_cpu="partly",
+        reason="The engine is the same, and raylm adds a proxy and admission control. Here they share the cores with "
+        "the model. With a GPU they do not, but they have more tokens per second to pass on.",
+    ),
+    Headline(
+        title="Start of a server",
+        script="serve_overhead",
+        quantity="seconds to start",
+        better="lower",
+        other="vLLM",
+        measured="The time runs from the command until the server lists SmolLM2-135M as its model.",
+        depends_on_cpu="no",
+        reason="raylm starts Ray and Ray Serve before the engine on any device. The ratio is smaller if the model "
+        "takes longer to load.",
+    ),
+)
