@@ -31,7 +31,7 @@ HEADLINES = (
         quantity="tokens/s",
         better="higher",
         other="TRL",
-        measured="Both train all weights of SmolLM2-135M on GSM8K conversations, packed into rows of 1,024 tokens.",
+        measured="Both train all weights of SmolLM2-135M on GSM8K conversations, packed into up to 1,024 tokens.",
         depends_on_cpu="yes",
         reason="On a CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed "
         "conversations and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere.",

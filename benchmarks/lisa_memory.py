@@ -23,7 +23,6 @@ from benchmarks.rounds import NUM_ROUNDS, Program, compute_rate, end_turn, start
 
 METHODS = ("full fine-tuning", "LoRA", "LISA")
 RATES = {"full fine-tuning": 2e-5, "LoRA": 2e-4, "LISA": 5e-5}
-HELD_OUT = 32
 
 
 def _batches(folder: str, tokens: int) -> Iterator[Any]:
@@ -89,7 +88,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     strategy.optimizer_step = measured_update  # type: ignore[method-assign]
     weights = sum(parameter.numel() * parameter.element_size() for parameter in module.parameters())
     stream = _batches(folder, options.tokens)
-    held_out = [next(stream) for _ in range(HELD_OUT * 128 // options.tokens)]
+    held_out = [next(stream) for _ in range(options.held_out_tokens // options.tokens)]
     loss_before = evaluate(Run(None, strategy), held_out)["eval/loss"]
     module.train()
     num_steps = 1 + options.rounds * options.steps
@@ -113,6 +112,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=10, help="optimizer steps per round")
     parser.add_argument("--interval-steps", type=int, default=2)
     parser.add_argument("--tokens", type=int, default=512)
+    parser.add_argument("--held-out-tokens", type=int, default=4096)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--side", choices=METHODS, help=argparse.SUPPRESS)
     options = parser.parse_args()
