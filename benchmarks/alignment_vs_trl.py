@@ -1,10 +1,11 @@
 """Compares preference training of raylm and TRL: losses at each step, and pairs per second.
 
 raylm's training loop and TRL's DPOTrainer and RewardTrainer train the same fp32 model on the same pairs in the same
-order. Settings: AdamW, constant learning rate, no clipping, no dropout, no gradient checkpointing, and one micro-batch
-per step. Reference log-probabilities are computed before the first step and not timed. Each has its own process, and
-they take turns (rounds.py). The first step is not timed. Loss, reward margin and gradient norm are compared at every
-step, relative to the largest value of the run. The last line of stdout is one JSON object.
+order. Settings: AdamW, constant learning rate, no clipping, no dropout and no gradient checkpointing. raylm has one
+micro-batch per step. TRL has one per pair, which is faster on a CPU because it pads less. Reference log-probabilities
+are computed before the first step and not timed. Each has its own process, and they take turns (rounds.py). The first
+step is not timed. Loss, reward margin and gradient norm are compared at every step, relative to the largest value of
+the run. The last line of stdout is one JSON object.
 
     python benchmarks/alignment_vs_trl.py [--objective dpo|ipo|reward] [--rounds 3] [--steps 2] [--pairs 8]
 """
@@ -207,6 +208,9 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> None:
     from transformers import TrainerCallback
     from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer
 
+    from raylm.utils.device import keep_freed_memory
+
+    keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(os.cpu_count() or 1)
 
     class Watch(TrainerCallback):
@@ -226,7 +230,8 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> None:
         options: dict[str, Any] = {
             "output_dir": output,
             "max_length": 2048,
-            "per_device_train_batch_size": pairs,
+            "per_device_train_batch_size": 1,
+            "gradient_accumulation_steps": pairs,
             "gradient_checkpointing": False,
             "bf16": False,
             "optim": "adamw_torch_fused",

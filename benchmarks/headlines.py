@@ -34,7 +34,8 @@ HEADLINES = (
         measured="Both train all weights of SmolLM2-135M on GSM8K conversations, packed into up to 1,024 tokens.",
         depends_on_cpu="yes",
         reason="On a CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed "
-        "conversations and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere.",
+        "conversations and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere. Its "
+        "fused loss, here and in DPO and GRPO, also needs a GPU.",
     ),
     Headline(
         title="DPO",
@@ -45,8 +46,8 @@ HEADLINES = (
         measured="Both train a Llama with 45M parameters on the same preference pairs of different lengths, four per "
         "step.",
         depends_on_cpu="partly",
-        reason="TRL pads the pairs and computes each prompt twice on any device. Only on a CPU, it also runs the "
-        "output layer on prompts and padding, and this layer is more than half of this model.",
+        reason="TRL pads the shorter completion and computes each prompt twice on any device. Only on a CPU, it also "
+        "runs the output layer on prompts and padding, and this layer is more than half of this model.",
     ),
     Headline(
         title="GRPO",
@@ -57,8 +58,9 @@ HEADLINES = (
         measured="In a step, SmolLM2-135M generates 8 completions of up to 24 tokens for each of 8 prompts, and a LoRA "
         "adapter is trained on them.",
         depends_on_cpu="partly",
-        reason="raylm generates with vLLM, and TRL with Transformers here, but on a GPU it can use vLLM too. On any "
-        "device, TRL's training computes a prompt once per completion, and raylm's shares it.",
+        reason="raylm generates with vLLM, and TRL with Transformers here, but on a GPU it can use vLLM too. Only on a "
+        "CPU, TRL runs the output layer on prompts. On any device, its training computes a prompt once per "
+        "completion, and raylm's shares it.",
     ),
     Headline(
         title="Memory of LISA",
@@ -79,7 +81,7 @@ HEADLINES = (
         better="higher",
         ours="LISA",
         other="LoRA",
-        measured="raylm trains SmolLM2-135M on up to 256 tokens per step, with LISA on 2 of 30 blocks, or with LoRA of "
+        measured="raylm trains SmolLM2-135M on about 200 tokens per step, with LISA on 2 of 30 blocks, or with LoRA of "
         "rank 128.",
         depends_on_cpu="no",
         reason="LISA has no products with adapters on any device. Their share of a step is smaller with a lower rank "
@@ -106,8 +108,9 @@ HEADLINES = (
         measured="Both score the choices of 60 questions of ARC-Easy with SmolLM2-135M, lm-evaluation-harness at the "
         "fastest of three batch sizes.",
         depends_on_cpu="partly",
-        reason="raylm computes a question once for all its choices, without padding, on any device. Fewer tokens save "
-        "time only if the device is fully used, and short questions with a small model do not fill a GPU.",
+        reason="On any device, raylm computes a question once for all its choices, without padding, and logits only "
+        "for the choices. That saves time only if the device is fully used, and short questions with a small model "
+        "do not fill a GPU.",
     ),
     Headline(
         title="Tokenizing",
@@ -129,8 +132,9 @@ HEADLINES = (
         measured="`raylm serve`, with an API key and its access log, and vLLM's own server stream completions of 32 "
         "tokens from SmolLM2-135M.",
         depends_on_cpu="partly",
-        reason="The engine is the same, and raylm adds a proxy and admission control. Here they share the cores with "
-        "the model. With a GPU they do not, but they have more tokens per second to pass on.",
+        reason="Both have the same engine with raylm's settings, which include no compilation. raylm adds a proxy and "
+        "admission control. Here they share the cores with the model. With a GPU they do not, but they have more "
+        "tokens per second to pass on.",
     ),
     Headline(
         title="Start of a server",
@@ -138,7 +142,7 @@ HEADLINES = (
         quantity="seconds to start",
         better="lower",
         other="vLLM",
-        measured="The time runs from the command until the server lists SmolLM2-135M as its model.",
+        measured="The time runs from the command until the same servers list SmolLM2-135M as their model.",
         depends_on_cpu="no",
         reason="raylm starts Ray and Ray Serve before the engine on any device. The ratio is smaller if the model "
         "takes longer to load.",

@@ -38,7 +38,7 @@ RUNS = {
     "expert_layer": "--rounds 3",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3",
-    "serve_overhead": "--rounds 3 --concurrencies 16",
+    "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "distillation": "--tasks sums --methods untrained,online_distill,sft --seconds 180",
@@ -66,6 +66,10 @@ RUNS = {
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
+OPTIONAL_DATA = ("sft_throughput", "alignment_vs_trl", "lisa_memory", "tokenizing", "vocabulary")
+"""Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
+MARGIN = 1.05
+"""Without it, equal sides would have a winner in a quarter of all comparisons of three rounds."""
 INTRODUCTION = """\
 # Benchmarks
 
@@ -76,8 +80,8 @@ of machines varies, so compare ratios, not absolute speeds. `make bench` writes 
 
 Each comparison has three rounds, in which the two sides take turns in alternating order. Models compute in fp32 on both
 sides. The numbers are medians. The ratio is raylm's number divided by the other one of the same round, and the winner
-is better in all rounds. A difference that depends on a CPU would not carry over to a GPU. That column follows from the
-code of both sides, and is not measured.
+is at least 5 % better in all rounds. A difference that depends on a CPU would not carry over to a GPU. That column
+follows from the code of both sides, and is not measured.
 """
 DETAILS = """\
 ## All results
@@ -114,10 +118,11 @@ def measure(name: str, commit: str) -> bool:
 
 
 def current_commit() -> str:
-    """Returns the last commit that changed raylm/. Exits if raylm/ has changes that are not committed."""
-    if subprocess.check_output(["git", "status", "--porcelain", "raylm"], cwd=ROOT):
-        raise SystemExit("raylm/ has changes. Commit them, because a result belongs to a commit.")
-    return subprocess.check_output(["git", "log", "-1", "--format=%H", "--", "raylm"], cwd=ROOT, text=True)[:8]
+    """Returns the last commit that changed raylm or the scripts. Exits if they have changes that are not committed."""
+    paths = ["--", "raylm", "benchmarks", ":!benchmarks/results"]
+    if subprocess.check_output(["git", "status", "--porcelain", *paths], cwd=ROOT):
+        raise SystemExit("raylm/ or benchmarks/ has changes. Commit them, because a result belongs to a commit.")
+    return subprocess.check_output(["git", "log", "-1", "--format=%H", *paths], cwd=ROOT, text=True)[:8]
 
 
 def stored_results() -> dict[str, dict[str, Any]]:
@@ -173,12 +178,12 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
 
 
 def compare_sides(headline: Headline, rounds: dict[str, list[float]]) -> list[str]:
-    """Returns the cells of both medians, their ratio and the winner, which is the side that is better in all rounds."""
+    """Returns the cells of both medians, their ratio and the winner, which is better by MARGIN in all rounds."""
     ours = rounds[headline.ours]
     other = rounds[headline.other]
     ratios = [mine / theirs for mine, theirs in zip(ours, other, strict=True)]
     winner = "cannot tell"
-    if min(ratios) > 1 or max(ratios) < 1:
+    if min(ratios) > MARGIN or max(ratios) < 1 / MARGIN:
         winner = headline.ours if (ratios[0] > 1) == (headline.better == "higher") else headline.other
     medians = [shown(statistics.median(ours)), f"{headline.other}: {shown(statistics.median(other))}"]
     return [*medians, format_range(ratios), winner]
@@ -231,7 +236,7 @@ def main() -> None:
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
     commit = current_commit()
     names = options.names or list_unmeasured()
-    if not DATA and (needing := [name for name in names if "DATA" in RUNS[name]]):
+    if not DATA and (needing := [name for name in names if "DATA" in RUNS[name] or name in OPTIONAL_DATA]):
         parser.error(
             f"{' and '.join(needing)}: set RAYLM_SHARED to the folder with the datasets, or name other scripts."
         )

@@ -118,10 +118,11 @@ def tiny_model(folder: Path) -> str:
 @contextmanager
 def running(command: Sequence[str], environment: Mapping[str, str], port: int) -> Iterator[psutil.Process]:
     """A server in a process of its own, from when it answers on the port; terminated at the end."""
-    with tempfile.TemporaryFile("w+") as log:
+    client = httpx.Client(trust_env=False, headers={"Authorization": f"Bearer {KEY}"})
+    with client, tempfile.TemporaryFile("w+") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log, env=dict(environment))
         try:
-            while not _answers(f"http://127.0.0.1:{port}"):
+            while not _answers(client, f"http://127.0.0.1:{port}"):
                 if process.poll() is not None:
                     log.seek(0)
                     raise RuntimeError(f"the server ended with {process.returncode}\n{log.read()[-4000:]}")
@@ -132,9 +133,9 @@ def running(command: Sequence[str], environment: Mapping[str, str], port: int) -
             process.wait(timeout=120)
 
 
-def _answers(url: str) -> bool:
+def _answers(client: httpx.Client, url: str) -> bool:
     try:
-        return httpx.get(f"{url}/v1/models", trust_env=False, headers={"Authorization": f"Bearer {KEY}"}).is_success
+        return client.get(f"{url}/v1/models").is_success
     except httpx.TransportError:
         return False
 

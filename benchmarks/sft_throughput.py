@@ -127,6 +127,9 @@ def run_trl(folder: str, precision: str, steps: int, rows: int) -> None:
     from transformers import TrainerCallback
     from trl import SFTConfig, SFTTrainer
 
+    from raylm.utils.device import keep_freed_memory
+
+    keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(os.cpu_count() or 1)
 
     class Clock(TrainerCallback):

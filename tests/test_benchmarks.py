@@ -105,6 +105,7 @@ def test_the_ratio_is_the_median_of_the_ratios_of_the_rounds(page: Path) -> None
     [
         (SPEED, [0.7, 0.8, 0.9], "peer"),
         (SPEED, [0.9, 2.0, 3.0], "cannot tell"),
+        (SPEED, [1.02, 1.03, 1.2], "cannot tell"),
         (replace(SPEED, better="lower"), [0.7, 0.8, 0.9], "raylm"),
         (replace(SPEED, better="lower"), [1.1, 2.0, 3.0], "peer"),
     ],
