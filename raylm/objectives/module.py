@@ -309,7 +309,7 @@ def _has_plain_output(model: "PreTrainedModel", input_ids: np.ndarray, tolerance
     ids = torch.from_numpy(input_ids.astype(np.int64))[None].to(next(model.parameters()).device)
     logits = model(input_ids=ids, use_cache=False).logits
     hook.remove()
-    if not states:  # OPT calls a module inside of it
+    if not states:  # the model does not call it
         return False
     return _is_close(compute_logits(states[0] * get_logit_scale(model), get_output_layer(model)), logits, tolerance)
 
@@ -317,7 +317,12 @@ def _has_plain_output(model: "PreTrainedModel", input_ids: np.ndarray, tolerance
 def _get_decoder(model: "PreTrainedModel") -> nn.Module:
     """Returns the module that computes the hidden states. Llama 4 has a wrong prefix, and no such module for images."""
     decoder = getattr(model, model.base_model_prefix, None) or getattr(model, "model", None)
-    return decoder or _get_decoder(model.get_decoder())
+    if decoder is None:
+        return _get_decoder(model.get_decoder())
+    children = dict(decoder.named_children())
+    if list(children) == ["decoder"]:  # OPT has a wrapper around it, which the model does not call
+        return children["decoder"]
+    return decoder
 
 
 def _compute_probe_states(module: LossModule, sequences: list[np.ndarray], device: torch.device) -> Tensor:

@@ -207,6 +207,11 @@ FAMILIES: dict[str, Family] = {
     ),
     "seed_oss": Family(models="Seed-OSS", features={"biases": {"proj.bias": 0.0}}),
     "gpt_neox": Family(models="GPT-NeoX, Pythia", features={"parallel residuals": {"use_parallel_residual": False}}),
+    "opt": Family(
+        models="OPT, Galactica",
+        settings={"ffn_dim": 48, "init_std": 0.2, "dropout": 0.0},
+        features={"learned positions": {"embed_positions": 0.0}},
+    ),
 }
 IDS = [np.random.default_rng(n).integers(3, 64, n).astype(np.int32) for n in (5, 17, 1, 9)]
 BATCH = collate(IDS, [np.ones(len(ids), bool) for ids in IDS])

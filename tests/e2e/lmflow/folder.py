@@ -8,8 +8,9 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from PIL import Image
+
 from examples.vision.tiny import build_model as build_vision_model
-from examples.vision.tiny import picture
 from tests.conftest import write_conversations
 from tests.e2e.documentation import ROOT, read_files
 from tests.evaluation.test_tasks import ROWS as TASK_ROWS
@@ -52,7 +53,7 @@ def build_folder(folder: Path) -> None:
     _write_datasets(folder / "data")
     _write_tasks(folder / "tasks")
     _build_models(folder)
-    picture("red").save(folder / "photo.png")
+    Image.new("RGB", (32, 32), "red").save(folder / "photo.png")
 
 
 def _write_datasets(folder: Path) -> None:
