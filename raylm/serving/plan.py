@@ -187,7 +187,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         replaced_keys = _ADAPTER_KEYS if _ADAPTER_KEYS & explicit.keys() else set()
         settings = {key: value for key, value in defaults.items() if key not in replaced_keys} | explicit
         settings |= {
-            "engine": {**defaults.get("engine", {}), **explicit.get("engine", {})},
+            "engine": _make_template_path_absolute({**defaults.get("engine", {}), **explicit.get("engine", {})}),
             "name": get_served_name(entry),
         }
         with _name_entry_in_errors(config, index, entry):
@@ -207,6 +207,14 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
                     raise ConfigError(repr(name), problem, "Choose another name.")
         models.append(model)
     return models
+
+
+def _make_template_path_absolute(engine: dict[str, Any]) -> dict[str, Any]:
+    """Returns vLLM's arguments for replicas with another working directory. Jinja text does not change."""
+    template = engine.get("chat_template")
+    if isinstance(template, str) and os.path.isfile(template):
+        return {**engine, "chat_template": os.path.abspath(template)}
+    return engine
 
 
 def make_deployment_name(model: ModelArgs) -> str:

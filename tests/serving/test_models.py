@@ -36,6 +36,16 @@ def test_a_run_is_served_as_its_exported_model_under_the_name_of_the_run(tiny_mo
         assert (model.model, model.name) == (str(run / "export"), "support")
 
 
+def test_the_file_of_a_chat_template_gets_an_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The workers of a running cluster have another working directory."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "chat.jinja").write_text("{{ messages }}")
+    text = "{{ messages }}" * 1000
+    inline = {"model": "b", "engine": {"chat_template": text}}
+    models = split_models(args({"model": "a"}, inline, engine={"chat_template": "chat.jinja"}))
+    assert [model.engine["chat_template"] for model in models] == [str(tmp_path / "chat.jinja"), text]
+
+
 def test_keys_next_to_the_list_are_defaults_of_its_entries() -> None:
     own = {"model": "b", "kv_cache_gib": 3, "engine": {"seed": 2}}
     shared: dict[str, Any] = {"kv_cache_gib": 2, "engine": {"seed": 1, "stream_interval": 4}}
