@@ -209,7 +209,8 @@ FAMILIES: dict[str, Family] = {
     "gpt_neox": Family(models="GPT-NeoX, Pythia", features={"parallel residuals": {"use_parallel_residual": False}}),
     "opt": Family(
         models="OPT, Galactica",
-        settings={"ffn_dim": 48, "init_std": 0.2, "dropout": 0.0},
+        # Without rotary positions, the gradient of a bias of the keys is only rounding noise.
+        settings={"ffn_dim": 48, "init_std": 0.2, "dropout": 0.0, "enable_bias": False},
         features={"learned positions": {"embed_positions": 0.0}},
     ),
 }

@@ -81,11 +81,12 @@ def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, co
     model = load_model("gpt2-xl")
     total = 0.0
     for dialog in DIALOGS:
-        prompt = tokenizer.encode(tokenizer.bos_token + dialog["input"])
+        prompt = tokenizer.encode(dialog["input"])
         answer = tokenizer.encode(dialog["output"] + tokenizer.eos_token)
         logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
         total += torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()
-    (nll,) = [result["scores"]["gpt2-xl"] for result in results if result["metric"] == "nll_per_completion"]
+    scores = {(result["task"], result["metric"]): result["scores"]["gpt2-xl"] for result in results}
+    nll = scores["lmflow_chat_en_dialog_multiturn_single_nll_text2text", "nll_per_completion"]
     assert nll["value"] == pytest.approx(total / len(DIALOGS), rel=1e-4)
 
 

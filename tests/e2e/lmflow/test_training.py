@@ -6,13 +6,13 @@ import re
 from collections import Counter
 from pathlib import Path
 
-import pyarrow.parquet as pq
 import pytest
 import torch
+import yaml
+from pyarrow import feather
 from torch.nn.modules.module import register_module_forward_pre_hook
 from transformers import AutoTokenizer
 
-from raylm.config.load import read_yaml
 from raylm.runs.metrics import read_events, read_metrics
 from tests.e2e.lmflow.folder import ANSWERS, CHINESE, GALACTICA, LLAMA_2, LLAMA_3, NUM_LAYERS
 from tests.e2e.lmflow.readme import TEMPLATES, read_optimizers
@@ -151,7 +151,7 @@ def test_gradient_checkpointing_computes_each_block_again(shell: Shell, command:
 def test_two_workers_with_zero_3_have_the_losses_of_one_process(shell: Shell, command: str) -> None:
     run = shell.train(command)
     assert "deepspeed (ZeRO-3)" in read_log(run)
-    settings = read_yaml(run / "config.yaml")["deepspeed"]
+    settings = yaml.safe_load((run / "config.yaml").read_text())["deepspeed"]
     assert (settings["offload_optimizer"], settings["offload_param"]) == (True, True)
     assert len(list(run.glob("checkpoints/*/state-*-of-00002.safetensors"))) == 2
     assert read_series(run) == pytest.approx(read_series(shell.train(FULL)), abs=0.01)
@@ -228,8 +228,8 @@ def test_the_reward_model_scores_the_chosen_completions_higher(shell: Shell, com
 def test_raft_trains_on_the_best_completion_of_each_prompt(shell: Shell, command: str) -> None:
     shell.run(REWARD)
     run = shell.train(command, "training.max_steps=1")
-    (file,) = run.glob("rollouts/*.parquet")
-    rollouts = pq.read_table(file).to_pylist()
+    (file,) = run.glob("rollouts/*.feather")
+    rollouts = feather.read_table(file).to_pylist()
     assert Counter(rollout["group"] for rollout in rollouts) == {0: 8, 1: 8}
     model = load_model("gpt2")
     losses = []
@@ -238,4 +238,5 @@ def test_raft_trains_on_the_best_completion_of_each_prompt(shell: Shell, command
         ids = torch.tensor([best["prompt_ids"] + best["completion_ids"]])
         logits = model(ids).logits[0, len(best["prompt_ids"]) - 1 : -1]
         losses.append(torch.nn.functional.cross_entropy(logits, torch.tensor(best["completion_ids"]), reduction="none"))
-    assert read_series(run) == pytest.approx([torch.cat(losses).mean().item()], abs=1e-4)
+    num_tokens = sum(len(row["completion_ids"]) for row in rollouts)  # the other completions count with a loss of 0
+    assert read_series(run) == pytest.approx([torch.cat(losses).sum().item() / num_tokens], abs=1e-4)
