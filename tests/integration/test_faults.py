@@ -82,4 +82,5 @@ def test_an_error_of_one_rank_ends_all_ranks(settings: dict[str, Any], tmp_path:
     with pytest.raises(CheckpointError, match=r"state-00001-of-00002\.safetensors is damaged"):
         raylm.train(settings, {**run, "training.max_steps": 2, "training.resume": "auto"})
     groups = [event for event in read_events(tmp_path / "run") if event["phase"] == "loading the model"]
+    groups = [event for event in groups if event.keys() == {"phase", "time"}]  # the others are messages
     assert len(groups) == 2, "the error is not retried"
