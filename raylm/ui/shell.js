@@ -58,6 +58,7 @@ async function refresh(signal) {
     const content = await fetchView(signal)
     for (const element of view.querySelectorAll("[data-live]")) {
       const latest = content.getElementById(element.id)
+      if (!latest && element.hasAttribute("data-waiting")) return void navigate()  // what the view has waited for is there
       if (latest && latest.sentHtml !== element.sentHtml) replaceInPlace(element, latest)
     }
     connection.hidden = true

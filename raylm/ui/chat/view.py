@@ -69,8 +69,13 @@ def render_chat(
         second_model = catalog.find(second) if second else second_model
     except RaylmError as error:
         return render(_TEMPLATE, catalog=catalog, error=str(error))
+    models = _list_choices(catalog, chosen=[first_model, second_model])
+    if run_name and first_model and second_model:  # a fair comparison gives the base model the same prompt
+        by_name = {choice.id: choice for choice in models}
+        base = by_name[second_model.name]
+        base.system = base.system or by_name[first_model.name].system
     choices = ChatChoices(
-        models=_list_choices(catalog, chosen=[first_model, second_model]),
+        models=models,
         first=first_model.name if first_model else None,
         second=second_model.name if second_model else None,
         is_comparing=bool(second),

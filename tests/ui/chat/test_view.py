@@ -35,11 +35,13 @@ def test_a_run_is_chosen_with_its_system_prompt_and_its_base_model(
     trial = write_run(tmp_path / "runs" / "sweep" / "polite", "org/small", system="42")
     second.cards = make_cards("large", "org/large", "of-small", "polite") + make_cards("trial", str(trial / "export"))
     systems = {"small": None, "large": None, "large:polite": SYSTEM, "trial": "42"}
+    for run, tuned, base in (("polite", "large:polite", "large"), ("sweep/polite", "trial", "small")):
+        models = [{"id": name, "system": system} for name, system in (systems | {base: systems[tuned]}).items()]
+        expected = {"models": models, "first": tuned, "second": base, "is_comparing": False}
+        assert read_choices(client, run=run) == expected
     models = [{"id": name, "system": system} for name, system in systems.items()]
-    expected = {"models": models, "first": "large:polite", "second": "large", "is_comparing": False}
-    assert read_choices(client, run="polite") == expected
-    assert read_choices(client, run="sweep/polite") == {**expected, "first": "trial", "second": "small"}
-    assert read_choices(client, model="polite", second="large") == {**expected, "is_comparing": True}
+    expected = {"models": models, "first": "large:polite", "second": "large", "is_comparing": True}
+    assert read_choices(client, model="polite", second="large") == expected
 
 
 def test_requests_that_differ_from_the_training_are_shown(
@@ -129,9 +131,15 @@ def test_system_prompts_thinking_and_aborts_in_a_browser(app: FastAPI, first: Sc
 
         page.get_by_role("button", name="Compare").click()
         assert page.get_by_label("Second model").input_value() == "small"
-        assert page.get_by_label("Second system prompt").input_value() == ""
+        assert page.get_by_label("Second system prompt").input_value() == SYSTEM
         send("wait")
         page.locator("[aria-busy=true] .chat-content", has_text="wait").nth(1).wait_for()
-        assert {body["model"]: len(body["messages"]) for body in first.bodies[3:]} == {"small:polite": 8, "small": 1}
+        assert {body["model"]: len(body["messages"]) for body in first.bodies[3:]} == {"small:polite": 8, "small": 2}
         page.get_by_role("link", name="Runs").click()
         wait_until(lambda: first.num_disconnects == 3, "leaving the view aborts both requests", timeout_s=60)
+
+        first.responses["models"] = JSONResponse({"detail": "starting"}, 503)
+        page.goto(f"{url}/#/chat?run=polite")
+        page.get_by_text("The chat opens as soon as it responds.").wait_for()
+        del first.responses["models"]
+        message.wait_for()
