@@ -87,7 +87,7 @@ class ParsedRow:
 
     ignored_keys: unused keys of its messages.
     ignored_columns: unused keys of the row itself.
-    empty: key of a prompt or completion without text, such as an empty cell of a CSV file.
+    empty: column of a prompt or completion without text, such as an empty cell of a CSV file.
     content_columns: the `ignored_columns` that look like content (data/formats/content.py).
     has_text_prompt: whether its prompt is a text and not messages, so that it may already have a chat template.
     """
@@ -193,7 +193,7 @@ def parse_row(
         row.value,
         ignored_keys=_find_ignored_keys(renamed),
         ignored_columns=tuple(sorted(unused)),
-        empty="".join(empty[:1]),
+        empty=_name_columns(empty[0], columns) if empty else "",
         content_columns=_find_content(row, unused) if unused else (),
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
     )
@@ -312,6 +312,12 @@ def _build_conversation_row(messages: list[Message], instance: Mapping[str, Any]
 
 def _build_single_turn(prompt: str, completion: str) -> list[Message]:
     return [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
+
+
+def _name_columns(key: str, columns: Columns) -> str:
+    """Returns the names that a key of the format has in the data."""
+    names = columns.get(key, key)
+    return as_utf8(names if isinstance(names, str) else " or ".join(names))
 
 
 def _parse_alpaca(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:

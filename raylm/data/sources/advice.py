@@ -24,6 +24,7 @@ from raylm.data.formats.parse import FORMATS, ParsedRow, detect_format, parse_ro
 from raylm.data.formats.parse_prompts import detect_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import Columns, rename_columns
 from raylm.data.schema import ROLE_ALIASES, ROLES, LayoutProblem, RowProblem, guess_role, parse_if_json
+from raylm.data.sources.copies import find_digest
 from raylm.data.sources.readers import format_position, read_rows
 from raylm.data.sources.resolve import NEUTRAL_KEYS, SourceFile, list_files
 from raylm.errors import DataError
@@ -154,10 +155,14 @@ def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: P
     if dataset is None:
         return f"Rename the keys of the rows as in `columns: {_format_yaml(columns)}` (new key: present key)."
     setting = dataset.model_dump(mode="json", exclude_defaults=True, exclude={"format", "columns"})
-    setting["path"] = _shorten_path(dataset.path)
     if format_name != "auto":
         setting["format"] = format_name
-    return f"{DATASET_ADVICE} `{_format_yaml({**setting, 'columns': columns})}`."
+    setting["columns"] = columns
+    if find_digest(dataset.path):  # the user has passed a Python object, not this copy of it
+        del setting["path"]
+        return f"{DATASET_ADVICE} `{{'path': YOUR_DATA, {repr(setting).removeprefix('{')}`."
+    setting["path"] = _shorten_path(dataset.path)
+    return f"{DATASET_ADVICE} `{_format_yaml(setting)}`."
 
 
 def _uses_all_content(examples: Rows, format_name: str, columns: Columns, prompt_use: PromptUse | None) -> bool:

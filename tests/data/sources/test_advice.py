@@ -17,6 +17,7 @@ from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
+from raylm.data.formats.parse import parse_row
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
@@ -184,6 +185,17 @@ def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokeni
         assert not any(str(value) in rendered for value in METADATA.values()), name
         if ANSWER in rendered:
             assert rendered.index(QUESTION) < rendered.rindex("<|im_start|>assistant", 0, rendered.index(ANSWER))
+
+
+def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokenizer: Any, tmp_path: Path) -> None:
+    copy = str(write(tmp_path / "train-0-5d41402abc4b2a76.jsonl", [{"customer": QUESTION, "reply": ANSWER}]))
+    advice = advice_for({"path": copy, "weight": 2}, tokenizer)
+    assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'customer', 'response': 'reply'}}"
+
+
+def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
+    columns = {"prompt": "Guest", "response": "Our reply"}
+    assert parse_row({"Guest": QUESTION, "Our reply": ""}, "auto", {}, columns).empty == "Our reply"
 
 
 @pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
