@@ -135,6 +135,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
             url = proxy.make_url(config.route_prefix)
             wait_for_application(plan, url)
             begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
+        if any(model.args.adapters for model in plan.models):
+            logger.info("To use an adapter, send its name as `model`. %s/v1/models lists the names.", url)
         first = plan.models[0]
         adapter = first.adapter_names[0] if first.args.adapter else None
         example = make_curl_command(first.args, config.api_key_file, url, adapter or first.names[0])
