@@ -1,6 +1,7 @@
 """Checks of `engine`, the mapping that passes arguments to vLLM under vLLM's own names."""
 
 import math
+import os
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -44,6 +45,16 @@ def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) ->
         if key in reserved:
             raise ConfigError(f"engine.{key}", "has its own setting.", f"Set {reserved[key]} instead.")
     check_no_secrets(engine, "engine")
+
+
+_PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|.+_(path|plugin)")
+"""Matches names of arguments that can name a file or folder. Other values may be the name of a file by chance."""
+
+
+def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments for an engine with another working directory. Hub ids and Jinja text do not change."""
+    paths = {key: value for key, value in engine.items() if _PATH_KEY.fullmatch(key) and isinstance(value, str)}
+    return {**engine, **{key: os.path.abspath(path) for key, path in paths.items() if os.path.exists(path)}}
 
 
 _PARALLEL_SIZES = (

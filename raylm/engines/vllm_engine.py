@@ -15,7 +15,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, suggest_extra, suggest_name
-from raylm.models.folder import read_config_json
+from raylm.models.folder import ONLY_PICKLE, read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
@@ -98,6 +98,25 @@ def check_vllm(model: str) -> None:
             "cannot be loaded, because vLLM is not installed.",
             suggest_extra("gpu") + " That page also shows the extra `cpu`, for machines without a GPU.",
         )
+
+
+def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
+    """Raises ModelError if a model of the hub has only pickle files, which vLLM would load.
+
+    model: a folder is not checked again (`locate_model`).
+    engine: the options under vLLM's names.
+    """
+    import httpx
+    from huggingface_hub import list_repo_files
+
+    if Path(model).is_dir():
+        return
+    try:
+        suffixes = {Path(name).suffix for name in list_repo_files(model, revision=engine.get("revision"))}
+    except (OSError, ValueError, httpx.HTTPError):  # vLLM reads the cache, or reports the problem
+        return
+    if ".safetensors" not in suffixes and suffixes & {".bin", ".pt"}:
+        raise ModelError(model, *ONLY_PICKLE)
 
 
 def import_vllm() -> None:

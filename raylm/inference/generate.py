@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm import errors
-from raylm.config.engine import check_engine_keys, count_engine_gpus
+from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.generate import GenerateConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.prompts import warn_about_unused_content
@@ -26,7 +26,7 @@ from raylm.data.sources.resolve import SourceFile, count_unused_records, list_fi
 from raylm.data.templates.presets import read_template
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
-from raylm.engines.vllm_engine import RESERVED, make_engine_environment
+from raylm.engines.vllm_engine import RESERVED, check_hub_weights, make_engine_environment
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.inference.batches import (
     READ_CPUS,
@@ -111,6 +111,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     warn_about_unused_content(files, config.role_map, PromptUse(frozenset()))
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
+    check_hub_weights(folder, config.engine)
     _check_templates(config, folder, files)
     if config.adapter is not None:
         config = config.model_copy(update={"adapter": str(Path(config.adapter).expanduser().absolute())})
@@ -209,6 +210,8 @@ def _generate_batches(
     """Yields the batches of `BatchGenerator.generate`, in the order in which they are ready."""
     import ray
 
+    # Not earlier, because a run must also resume in another folder.
+    config = config.model_copy(update={"engine": make_engine_paths_absolute(config.engine)})
     gpus = count_engine_gpus(config.engine)
     placement = config.placement
     use_gpu = plan_replica_gpus(

@@ -62,6 +62,11 @@ SMALL_FILES = (
     "vocab.*",
 )
 """Patterns for the files of a model other than its weights and its code."""
+ONLY_PICKLE = (
+    "contains weights in pickle format only, which can run code when loaded.",
+    "Convert them to safetensors first.",
+)
+"""Problem and remedy of a model without safetensors."""
 _MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 
@@ -316,11 +321,7 @@ def _check_folder(folder: Path, *, needs_weights: bool) -> None:
             check_weight_files(folder)
         return
     if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
-        raise ModelError(
-            str(folder),
-            "contains weights in pickle format only, which can run code when loaded.",
-            "Convert them to safetensors first.",
-        )
+        raise ModelError(str(folder), *ONLY_PICKLE)
     if needs_weights:
         raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
 

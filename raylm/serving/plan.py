@@ -18,13 +18,13 @@ from typing import Any
 from pydantic import Field
 
 from raylm.config.base import BaseConfig
-from raylm.config.engine import check_engine_keys, count_engine_gpus
+from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_engine import resolve_cpu_dtype
+from raylm.engines.vllm_engine import check_hub_weights, resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
@@ -187,7 +187,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         replaced_keys = _ADAPTER_KEYS if _ADAPTER_KEYS & explicit.keys() else set()
         settings = {key: value for key, value in defaults.items() if key not in replaced_keys} | explicit
         settings |= {
-            "engine": _make_template_path_absolute({**defaults.get("engine", {}), **explicit.get("engine", {})}),
+            "engine": make_engine_paths_absolute({**defaults.get("engine", {}), **explicit.get("engine", {})}),
             "name": get_served_name(entry),
         }
         with _name_entry_in_errors(config, index, entry):
@@ -207,14 +207,6 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
                     raise ConfigError(repr(name), problem, "Choose another name.")
         models.append(model)
     return models
-
-
-def _make_template_path_absolute(engine: dict[str, Any]) -> dict[str, Any]:
-    """Returns vLLM's arguments for replicas with another working directory. Jinja text does not change."""
-    template = engine.get("chat_template")
-    if isinstance(template, str) and os.path.isfile(template):
-        return {**engine, "chat_template": os.path.abspath(template)}
-    return engine
 
 
 def make_deployment_name(model: ModelArgs) -> str:
@@ -253,6 +245,7 @@ def _plan_model(
     """Checks and plans one model. admission: for its replicas; None behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
     folder = resolve_model_folder(entry.model)
+    check_hub_weights(folder, entry.engine)
     check_servable_model(entry, folder)
     warn_about_model(entry, folder)
     if entry.num_gpus != "auto":

@@ -17,6 +17,7 @@ from pydantic import BaseModel
 
 from raylm.config.data import SourceConfig
 from raylm.config.deepspeed import check_deepspeed_json
+from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
@@ -141,6 +142,7 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
             "rewards": rewards,
             "replay": _make_absolute(rollout.replay),
             "agent": _make_absolute(rollout.agent),
+            "engine": make_engine_paths_absolute(rollout.engine),
         }
         if isinstance(rollout.environment, tuple):
             changes["rollout"]["environment"] = tuple(map(_make_absolute, rollout.environment))

@@ -6,11 +6,14 @@ from typing import Any
 import pytest
 
 import raylm
+from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
+from raylm.engines.vllm_engine import check_hub_weights
+from raylm.errors import ConfigError, ModelError
 from raylm.serving.plan import plan_server
+from raylm.training.resolve import make_inputs_absolute
 from raylm.utils.placement import Node
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}
@@ -43,3 +46,31 @@ def test_other_arguments_about_tokens_are_accepted() -> None:
     names = {"tokenizer": "t", "skip_tokenizer_init": False, "hf_overrides": {"eos_token_id": 1, "stop_token_ids": [2]}}
     engine = {**names, "max_num_batched_tokens": 64, "x": {"num_tokens": 1}}
     assert load_config(TrainConfig, {**ONLINE, "rollout.engine": engine}).rollout is not None
+
+
+def test_paths_are_absolute_for_engines_with_another_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    paths = {"tokenizer": "tok", "tool_parser_plugin": "parser.py", "allowed_local_media_path": "media"}
+    others = {"hf_config_path": "org/model", "tool_call_parser": "hermes", "max_num_seqs": 4}
+    for name in (*paths.values(), "hermes"):
+        Path(name).touch()
+    expected = {key: str(tmp_path / name) for key, name in paths.items()} | others
+    assert make_engine_paths_absolute(paths | others) == expected
+    rollout = make_inputs_absolute(load_config(TrainConfig, {**ONLINE, "rollout.engine": paths | others})).rollout
+    assert rollout is not None
+    assert rollout.engine == expected
+
+
+def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {None: ["config.json", "pytorch_model.bin"], "converted": ["pytorch_model.bin", "model.safetensors"]}
+    monkeypatch.setattr("huggingface_hub.list_repo_files", lambda _, revision: files[revision])
+    message = "org/old: contains weights in pickle format only"
+    with pytest.raises(ModelError, match=message):
+        plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])
+    with pytest.raises(ModelError, match=message):
+        raylm.generate({"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")})
+    check_hub_weights("org/old", {"revision": "converted"})
