@@ -1,8 +1,10 @@
 """Loads tokenizers, and the processors of vision-language models."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
+from raylm.models.folder import read_config_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin
@@ -26,7 +28,19 @@ def load_tokenizer(
         raise ModelError(folder, f"cannot load the tokenizer: {first_line(error)}", TORCHVISION) from None
     if not getattr(tokenizer, "is_fast", False):
         raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", "Add a tokenizer.json.")
+    if tokenizer.eos_token is None:
+        _adopt_special_tokens(tokenizer, read_config_json(folder, revision))
     return tokenizer
+
+
+def _adopt_special_tokens(tokenizer: "PreTrainedTokenizerFast", config: Mapping[str, Any]) -> None:
+    """Gives a tokenizer the start and end token that only config.json names. Ids that are not special tokens of the
+    tokenizer are ignored, because they can be the unchanged defaults of the architecture."""
+    special = {index: token.content for index, token in tokenizer.added_tokens_decoder.items() if token.special}
+    for name in ("bos_token", "eos_token"):
+        index = config.get(f"{name}_id")
+        if getattr(tokenizer, name) is None and isinstance(index, int) and index in special:
+            setattr(tokenizer, name, special[index])
 
 
 def load_processor(

@@ -30,17 +30,24 @@ ANSWERS = {"who are you?": "the answer is yes.", "hello": "hello world"}
 NUM_STEPS = 30
 """Steps of an epoch of Alpaca. LISA's second interval starts after 20."""
 CHINESE = "大型语言模型的微调"
-DIALOGS = [{"input": f"###Human: {question}###Assistant:", "output": answer} for question, answer in ANSWERS.items()]
-# The keys of LMFlow's file that select features. tests/config has all keys of DeepSpeed.
+DIALOGS = [{"input": question, "output": answer} for question, answer in ANSWERS.items()]
+# The settings of LMFlow's file.
 _ZERO_3 = {
-    "fp16": {"enabled": "auto"},
+    "fp16": {"enabled": "auto", "loss_scale": 0, "loss_scale_window": 1000, "initial_scale_power": 16},
     "bf16": {"enabled": "auto"},
-    "optimizer": {"type": "AdamW", "params": dict.fromkeys(("lr", "betas", "eps", "weight_decay"), "auto")},
     "zero_optimization": {
         "stage": 3,
-        **{name: {"device": "cpu", "pin_memory": True} for name in ("offload_optimizer", "offload_param")},
+        "offload_optimizer": {"device": "cpu"},
+        "sub_group_size": 1e9,
+        **dict.fromkeys(("overlap_comm", "contiguous_gradients", "stage3_gather_16bit_weights_on_model_save"), True),
+        **dict.fromkeys(("reduce_bucket_size", "stage3_prefetch_bucket_size"), "auto"),
+        **dict.fromkeys(("stage3_max_live_parameters", "stage3_max_reuse_distance"), 2e10),
+        "stage3_param_persistence_threshold": "auto",
     },
-    "train_batch_size": "auto",
+    **dict.fromkeys(("gradient_accumulation_steps", "gradient_clipping"), "auto"),
+    **dict.fromkeys(("train_batch_size", "train_micro_batch_size_per_gpu"), "auto"),
+    "steps_per_print": 2000,
+    "wall_clock_breakdown": False,
 }
 
 
@@ -105,6 +112,7 @@ def _build_models(folder: Path) -> None:
     for name in ("gpt2", "gpt2-xl"):
         _build_model(folder / name, "gpt2", base, **no_dropout)
     _build_model(folder / GALACTICA, "opt", base, ffn_dim=128, word_embed_proj_dim=64)
+    _forget_special_tokens(folder / GALACTICA)
     _build_model(folder / LLAMA_3, "llama", llama_3, **llama)
     for name in (LLAMA_2, "YOUR-LLAMA"):
         _build_model(folder / name, "llama", base, **llama, initializer_range=0.1)
@@ -113,6 +121,11 @@ def _build_models(folder: Path) -> None:
     set_default_sampling(build_vision_model(folder / VISION_MODEL))
     build_adapter(folder / "robin-7b", folder / "YOUR-LLAMA", seed=1)
     build_adapter(folder / "output_models/lora", folder / "Qwen/Qwen1.5-1.8B", seed=2)
+
+
+def _forget_special_tokens(folder: Path) -> None:
+    """Only config.json names the start and end token afterwards."""
+    _write_json(folder / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"})
 
 
 def _build_model(folder: Path, model_type: str, tokenizer: "PreTrainedTokenizerBase", **settings: float) -> None:

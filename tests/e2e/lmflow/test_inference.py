@@ -81,7 +81,7 @@ def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, co
     model = load_model("gpt2-xl")
     total = 0.0
     for dialog in DIALOGS:
-        prompt = tokenizer.encode(dialog["input"])
+        prompt = tokenizer.encode(f"###Human: {dialog['input']}###Assistant:")
         answer = tokenizer.encode(dialog["output"] + tokenizer.eos_token)
         logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
         total += torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()

@@ -152,7 +152,7 @@ def test_two_workers_with_zero_3_have_the_losses_of_one_process(shell: Shell, co
     run = shell.train(command)
     assert "deepspeed (ZeRO-3)" in read_log(run)
     settings = yaml.safe_load((run / "config.yaml").read_text())["deepspeed"]
-    assert (settings["offload_optimizer"], settings["offload_param"]) == (True, True)
+    assert (settings["offload_optimizer"], settings["offload_param"]) == (True, False)
     assert len(list(run.glob("checkpoints/*/state-*-of-00002.safetensors"))) == 2
     assert read_series(run) == pytest.approx(read_series(shell.train(FULL)), abs=0.01)
 
