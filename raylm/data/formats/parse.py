@@ -177,7 +177,13 @@ def parse_row(
     if missing:
         raise LayoutProblem(f"has no {missing[0]}, which format {name} needs.")
     tracked = _TrackedRow(renamed)
-    row = _attach_images(spec.parse(tracked, role_map), renamed.get("images"))
+    try:
+        row = _attach_images(spec.parse(tracked, role_map), renamed.get("images"))
+    except RowProblem as problem:
+        key, _, rest = str(problem).partition(" ")
+        if key in columns and rest.startswith("is null"):  # an empty cell of a table
+            raise RowProblem(f"{_name_columns(key, columns)} {rest}") from None
+        raise
     if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
         raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns have a format without {unread[0]}.")
     assert isinstance(instance, dict)  # checked by `rename_columns`

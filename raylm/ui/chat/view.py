@@ -70,10 +70,9 @@ def render_chat(
     except RaylmError as error:
         return render(_TEMPLATE, catalog=catalog, error=str(error))
     models = _list_choices(catalog, chosen=[first_model, second_model])
-    if run_name and first_model and second_model:  # a fair comparison gives the base model the same prompt
+    if not second and first_model and second_model:  # a fair comparison gives the base model the same prompt
         by_name = {choice.id: choice for choice in models}
-        base = by_name[second_model.name]
-        base.system = base.system or by_name[first_model.name].system
+        by_name[second_model.name].system = by_name[first_model.name].system
     choices = ChatChoices(
         models=models,
         first=first_model.name if first_model else None,

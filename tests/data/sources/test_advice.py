@@ -18,6 +18,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
+from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
@@ -196,6 +197,8 @@ def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokeniz
 def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
     columns = {"prompt": "Guest", "response": "Our reply"}
     assert parse_row({"Guest": QUESTION, "Our reply": ""}, "auto", {}, columns).empty == "Our reply"
+    with pytest.raises(RowProblem, match="Our reply is null"):
+        parse_row({"Guest": QUESTION, "Our reply": None}, "auto", {}, columns)
 
 
 @pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
