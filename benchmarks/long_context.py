@@ -1,4 +1,4 @@
-"""Measures the perplexity of a model at one, two and four times its context length, for each kind of RoPE scaling.
+"""Measures the perplexity of a model beyond its context length, with and without RoPE scaling.
 
     python benchmarks/long_context.py [--model MODEL] [--types none,linear,ntk,yarn] [--times 1,2,4] [--tail 1024]
 

@@ -94,7 +94,7 @@ def main() -> None:
         "search, s": round(median(search_s), 1),
         "tokenizing, s": round(median(tokenizing_s), 1),
         "time compared with tokenizing": round(median(search_s) / median(tokenizing_s), 2),
-        "planted copies found": round(sum(row >= options.rows - num_copies for row in rows) / num_copies, 3),
+        "fraction of copies found": round(sum(row >= options.rows - num_copies for row in rows) / num_copies, 3),
     }
     print(json.dumps(result))
 

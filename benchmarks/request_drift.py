@@ -23,7 +23,6 @@ from raylm.serving.drift.monitor import DriftMonitor
 from raylm.serving.middleware import usage
 from raylm.utils.cluster import connect_to_ray
 
-LIMIT_US = 20
 TEMPLATE = (
     "{% if enable_thinking is not defined %}{% set enable_thinking = false %}{% endif %}{{ tools or '' }}"
     "{% for message in messages %}{{ message.role }}: {{ message.content }}\n{% endfor %}"
@@ -93,7 +92,7 @@ def main() -> None:
         for name, (profile, body) in CASES.items():
             results[name] = round(asyncio.run(measure(PROFILES[profile], body, options.rounds, options.requests)), 1)
             print(f"{name:56}{results[name]:6.1f} µs")
-    print(json.dumps({"cpu_us_per_request": results, "limit_us": LIMIT_US}))
+    print(json.dumps({"CPU µs per request": results}))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Measures speculative decoding on SmolLM2-135M: n-gram for edits of a text, and a distilled draft model.
+"""Measures speculative decoding on SmolLM2-135M.
+
+The methods are n-gram for edits of a text and, with --draft, a distilled draft model.
 
 The servers have the engine arguments of `raylm serve`. All run at the same time, but only one gets requests. A round
 measures the same requests without speculation, with each kind of speculation, and without it again. Ratios are relative

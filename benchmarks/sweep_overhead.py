@@ -1,4 +1,6 @@
-"""Measures the overhead of a sweep over its trainings and over plain Ray Tune, and the savings of ASHA.
+"""Measures the overhead of a sweep over its trainings and over plain Ray Tune.
+
+Without `--only overhead`, it also measures the savings of ASHA.
 
     python benchmarks/sweep_overhead.py [--trials 12] [--concurrency 2] [--bare 3] [--peer 4] [--steps 600]
         [--only overhead|asha]
