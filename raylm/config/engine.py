@@ -47,8 +47,9 @@ def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) ->
     check_no_secrets(engine, "engine")
 
 
-_PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|.+_(path|plugin)")
-"""Matches names of arguments that can name a file or folder. Other values may be the name of a file by chance."""
+_PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|(?!root_path).+_(path|plugin)")
+"""Matches names of arguments that can name a file or folder. Other values may be the name of a file by chance.
+`root_path` is a part of a URL."""
 
 
 def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:

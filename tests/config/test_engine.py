@@ -53,7 +53,7 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     paths = {"tokenizer": "tok", "tool_parser_plugin": "parser.py", "allowed_local_media_path": "media"}
-    others = {"hf_config_path": "org/model", "tool_call_parser": "hermes", "max_num_seqs": 4}
+    others = {"hf_config_path": "org/model", "tool_call_parser": "hermes", "root_path": "hermes", "max_num_seqs": 4}
     for name in (*paths.values(), "hermes"):
         Path(name).touch()
     expected = {key: str(tmp_path / name) for key, name in paths.items()} | others
