@@ -114,6 +114,7 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
     try:
         suffixes = {Path(name).suffix for name in list_repo_files(model, revision=engine.get("revision"))}
     except (OSError, ValueError, httpx.HTTPError):  # vLLM reads the cache, or reports the problem
+        logger.warning("%s: the hub does not list its files, so it is not checked that they are safetensors", model)
         return
     if ".safetensors" not in suffixes and suffixes & {".bin", ".pt"}:
         raise ModelError(model, *ONLY_PICKLE)

@@ -74,3 +74,8 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
     with pytest.raises(ModelError, match=message):
         raylm.generate({"model": "org/old", "prompts": ["hello"], "output": str(tmp_path / "out.jsonl")})
     check_hub_weights("org/old", {"revision": "converted"})
+
+
+def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    check_hub_weights("org/old", {})  # the tests are offline
+    assert "org/old: the hub does not list its files" in caplog.text
