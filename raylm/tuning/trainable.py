@@ -126,7 +126,8 @@ class SweepTrial(Trainable):
         resolved = replace(plan.resolved, config=attach_objects(plan.resolved.config, self._objects))
         self._plan = replace(plan, resolved=resolved)
         self._running: RunningTrial | None = None
-        self._last_result: dict[str, float] = {"progress": 0.0, "value": math.nan}
+        # Not `_last_result`: Tune stores each result there, with its report, which a failure would then repeat.
+        self._latest_metrics: dict[str, float] = {"progress": 0.0, "value": math.nan}
 
     def step(self) -> dict[str, Any]:
         """Waits for the next report, and returns it as a result for Tune, with these additional keys.
@@ -147,12 +148,12 @@ class SweepTrial(Trainable):
             is_lost = not isinstance(error, RaylmError) or isinstance(
                 error, ClusterError | RunDirError | CheckpointError
             )
-            return {**self._last_result, "done": True, "failure": _describe_failure(error), "is_lost": is_lost}
+            return {**self._latest_metrics, "done": True, "failure": _describe_failure(error), "is_lost": is_lost}
         if report:
-            self._last_result = {"step": report.step, "progress": report.progress, "value": report.value}
-        elif "step" not in self._last_result and not self._plan.reported_step:
-            return {**self._last_result, "done": True, "failure": f"it ended before it reported {self._plan.metric}"}
-        return {**self._last_result, "report": report and asdict(report), "ended": has_ended, "done": has_ended}
+            self._latest_metrics = {"step": report.step, "progress": report.progress, "value": report.value}
+        elif "step" not in self._latest_metrics and not self._plan.reported_step:
+            return {**self._latest_metrics, "done": True, "failure": f"it ended before it reported {self._plan.metric}"}
+        return {**self._latest_metrics, "report": report and asdict(report), "ended": has_ended, "done": has_ended}
 
     def reset_config(self, new_config: dict[str, TrialPlan]) -> bool:
         """Prepares the process for another trial."""
