@@ -18,6 +18,7 @@ from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
 from raylm.serving.client import connect_to_server
+from raylm.serving.drift.reports import IGNORE_DRIFT_HEADER
 from raylm.utils.display import ReadableResult
 from raylm.utils.urls import hide_secrets
 
@@ -175,8 +176,8 @@ def _fetch_token_ids(client: openai.OpenAI, name: str, prompt: str | list[dict[s
     try:
         if isinstance(prompt, str):
             return getattr(client.completions.create(prompt=prompt, **options).choices[0], "prompt_token_ids", None)
-        return getattr(
-            client.chat.completions.create(messages=prompt, store=False, **options), "prompt_token_ids", None
-        )
+        headers = {IGNORE_DRIFT_HEADER: "1"}  # these messages differ from the training on purpose
+        response = client.chat.completions.create(messages=prompt, store=False, extra_headers=headers, **options)
+        return getattr(response, "prompt_token_ids", None)
     except openai.BadRequestError:
         return []
