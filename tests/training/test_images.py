@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -26,6 +27,12 @@ from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 
+@cache
+def open_reader(model: Path) -> BatchReader:
+    """Returns the reader of this process. It has a lock, so it cannot be sent to a rank with the rows."""
+    return BatchReader(ModelConfig(path=str(model)))
+
+
 class PictureRows(Rows):
     """Questions about pictures, and some rows without any."""
 
@@ -43,13 +50,13 @@ class PictureRows(Rows):
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]
         self.images = [images or [] for images in table["images"].to_pylist()]
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
-        self._reader = BatchReader(ModelConfig(path=str(model)))
+        self._model = model
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:
         """See Rows."""
         chosen = list(rows)
         images = [image for row in chosen for image in self.images[row]]
-        return replace(super().batch(chosen), images=self._reader.load_pixels(images))
+        return replace(super().batch(chosen), images=open_reader(self._model).load_pixels(images))
 
 
 @pytest.fixture(scope="module")
