@@ -48,7 +48,7 @@ class TrainResult(ReadableResult):
 
     Example:
         result = raylm.train("run.yaml")
-        result.metrics_dataframe.plot(x="step", y="train/loss")
+        result.metrics_dataframe.plot(x="step", y="train/loss", backend="plotly")
     """
 
     run_dir: str

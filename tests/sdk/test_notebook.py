@@ -19,7 +19,6 @@ def kernel_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, str(tmp_path / name))
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
-    monkeypatch.delenv("MPLBACKEND", raising=False)
 
 
 def execute(notebook: nbformat.NotebookNode, folder: Path) -> list[nbformat.NotebookNode]:
@@ -75,7 +74,8 @@ def test_the_example_goes_from_a_data_frame_to_a_served_model(served_model_dir: 
     assert "evaluation loss" in read_output(training, "stream")
     summary = read_output(training, "execute_result").splitlines()
     assert f"model           {tmp_path}/runs/notebook/run/export" in summary
-    assert "image/png" in plot.outputs[0].data
+    curves = plot.outputs[-1].data["application/vnd.plotly.v1+json"]["data"]
+    assert [curve["name"] for curve in curves] == ["train/loss", "eval/loss"]
     assert "better" in read_output(evaluation, "execute_result")
     assert served_model_dir.name in read_output(table, "execute_result")
     assert read_output(serving, "execute_result") != "''"
