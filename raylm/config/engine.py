@@ -54,7 +54,8 @@ _PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|(?!root_path)
 
 def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments for an engine with another working directory. Hub ids and Jinja text do not change."""
-    paths = {key: value for key, value in engine.items() if _PATH_KEY.fullmatch(key) and isinstance(value, str)}
+    names = {key: value for key, value in engine.items() if _PATH_KEY.fullmatch(key) and isinstance(value, str)}
+    paths = {key: os.path.expanduser(name) for key, name in names.items()}
     return {**engine, **{key: os.path.abspath(path) for key, path in paths.items() if os.path.exists(path)}}
 
 

@@ -58,6 +58,8 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
         Path(name).touch()
     expected = {key: str(tmp_path / name) for key, name in paths.items()} | others
     assert make_engine_paths_absolute(paths | others) == expected
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert make_engine_paths_absolute({"tokenizer": "~/tok"}) == {"tokenizer": expected["tokenizer"]}
     rollout = make_inputs_absolute(load_config(TrainConfig, {**ONLINE, "rollout.engine": paths | others})).rollout
     assert rollout is not None
     assert rollout.engine == expected
