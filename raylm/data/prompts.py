@@ -15,7 +15,7 @@ from pydantic import JsonValue
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import has_turns, parse_prompt_row
-from raylm.data.formats.renaming import Columns, rename_columns
+from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
 from raylm.data.sources.readers import read_rows
@@ -81,6 +81,8 @@ class PromptParser:
             return parse_prompt_row(row, self._resolve_format(declared_format), self.role_map)
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
+        except RowProblem as problem:
+            raise name_columns_in(problem, self.columns) from None
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
         """Returns the prompt of a row. declared_format: the row's format if its file declares one. Raises

@@ -41,6 +41,8 @@ from raylm.data.formats.renaming import (
     TEXT_OR_MESSAGE_COLUMNS,
     Columns,
     get_mapped_columns,
+    name_columns,
+    name_columns_in,
     rename_columns,
 )
 from raylm.data.schema import (
@@ -180,10 +182,7 @@ def parse_row(
     try:
         row = _attach_images(spec.parse(tracked, role_map), renamed.get("images"))
     except RowProblem as problem:
-        key, _, rest = str(problem).partition(" ")
-        if key in columns and rest.startswith("is null"):  # an empty cell of a table
-            raise RowProblem(f"{_name_columns(key, columns)} {rest}") from None
-        raise
+        raise name_columns_in(problem, columns) from None
     if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
         raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns have a format without {unread[0]}.")
     assert isinstance(instance, dict)  # checked by `rename_columns`
@@ -199,7 +198,7 @@ def parse_row(
         row.value,
         ignored_keys=_find_ignored_keys(renamed),
         ignored_columns=tuple(sorted(unused)),
-        empty=_name_columns(empty[0], columns) if empty else "",
+        empty=name_columns(empty[0], columns) if empty else "",
         content_columns=_find_content(row, unused) if unused else (),
         has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
     )
@@ -318,12 +317,6 @@ def _build_conversation_row(messages: list[Message], instance: Mapping[str, Any]
 
 def _build_single_turn(prompt: str, completion: str) -> list[Message]:
     return [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
-
-
-def _name_columns(key: str, columns: Columns) -> str:
-    """Returns the names that a key of the format has in the data."""
-    names = columns.get(key, key)
-    return as_utf8(names if isinstance(names, str) else " or ".join(names))
 
 
 def _parse_alpaca(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:

@@ -55,9 +55,12 @@ def detect_prompt_format(row: Mapping[str, Any]) -> str:
     try:
         name = detect_format(row)
     except RowProblem:
-        if not prompt_format:
-            raise
-        return prompt_format
+        if prompt_format:
+            return prompt_format
+        for key, name in _FORMATS_BY_PROMPT_KEY:
+            if key in row:  # an empty cell, which parsing then reports
+                return name
+        raise
     if name == "image_text" and row.get("text") is None:
         return prompt_format or name
     return name

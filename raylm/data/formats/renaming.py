@@ -8,7 +8,7 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
-from raylm.data.schema import LayoutProblem, RowProblem, describe_type, parse_if_json
+from raylm.data.schema import LayoutProblem, RowProblem, as_utf8, describe_type, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""
@@ -41,6 +41,20 @@ def get_mapped_columns(columns: Columns) -> set[str]:
         else:
             mapped.update(names)
     return mapped
+
+
+def name_columns(key: str, columns: Columns) -> str:
+    """Returns the names that a key of the format has in the data."""
+    names = columns.get(key, key)
+    return as_utf8(names if isinstance(names, str) else " or ".join(names))
+
+
+def name_columns_in(problem: RowProblem, columns: Columns) -> RowProblem:
+    """Returns the problem of a renamed row. If it is about an empty cell, it names the column as the data does."""
+    key, _, predicate = problem.problem.partition(" ")
+    if key in columns and predicate.startswith("is null"):
+        return RowProblem(f"{name_columns(key, columns)} {predicate}", problem.remedy)
+    return problem
 
 
 def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:

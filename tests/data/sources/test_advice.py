@@ -18,6 +18,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
+from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
@@ -199,6 +200,9 @@ def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
     assert parse_row({"Guest": QUESTION, "Our reply": ""}, "auto", {}, columns).empty == "Our reply"
     with pytest.raises(RowProblem, match="Our reply is null"):
         parse_row({"Guest": QUESTION, "Our reply": None}, "auto", {}, columns)
+    parser = PromptParser("auto", {"prompt": "Guest"}, "auto", {}, None, "last")
+    with pytest.raises(RowProblem, match="Guest is null"):
+        parser.parse(parser.load('{"Guest": null}'))
 
 
 @pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
