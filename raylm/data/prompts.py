@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse import ParsedRow, choose_format
 from raylm.data.formats.parse_prompts import has_turns, parse_prompt_row
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
@@ -118,9 +118,7 @@ class PromptParser:
         )
 
     def _resolve_format(self, declared_format: str) -> str:
-        if self.format != "auto":
-            return self.format
-        return declared_format or "auto"
+        return choose_format(self.format, declared_format, self.columns)
 
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:

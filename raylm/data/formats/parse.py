@@ -278,6 +278,15 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
     return ParsedRow(row.kind, value)
 
 
+def choose_format(setting: str, declared_format: str, columns: Columns) -> str:
+    """Returns the format of a file's rows, or `auto`. The user's setting comes first, and then the format that the file
+    declares, unless `columns` gives its keys other names."""
+    if setting != "auto" or not declared_format:
+        return setting
+    renamed_keys = get_mapped_columns(columns) - columns.keys()
+    return declared_format if renamed_keys.isdisjoint(FORMATS[declared_format].keys) else "auto"
+
+
 def detect_format(instance: Mapping[str, Any]) -> str:
     """Returns the name of the first format whose keys a row has. Raises LayoutProblem.
 

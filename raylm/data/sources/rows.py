@@ -7,7 +7,7 @@ from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.formats.parse import ParsedRow, parse_row
+from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
@@ -128,9 +128,7 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
 
     The result has `content_columns` only if its format is a guess. See `as_row_problem` for its errors.
     """
-    format_name = file.format
-    if format_name == "auto" and declared_format:
-        format_name = declared_format
+    format_name = choose_format(file.format, declared_format, file.columns)
     instance = load_json(text)
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)

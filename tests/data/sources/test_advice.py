@@ -22,7 +22,7 @@ from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows
+from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows, parse_text
 from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -193,6 +193,20 @@ def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokeniz
     copy = str(write(tmp_path / "train-0-5d41402abc4b2a76.jsonl", [{"customer": QUESTION, "reply": ANSWER}]))
     advice = advice_for({"path": copy, "weight": 2}, tokenizer)
     assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'customer', 'response': 'reply'}}"
+
+
+@pytest.mark.parametrize(
+    ("columns", "kind"),
+    [({"prompt": "input", "response": "output"}, "conversation"), ({"output": "better"}, "continuation")],
+)
+def test_columns_can_replace_the_type_of_an_lmflow_file(columns: dict[str, str], kind: str) -> None:
+    row = {"input": QUESTION, "output": "Yes.", "better": "No."}
+    if kind == "continuation":
+        row["instruction"] = "Answer."  # without the type, it would be Alpaca
+    text = json.dumps(row)
+    assert parse_text(text, "text2text", SourceFile("a", columns=columns), {}).kind == kind
+    parser = PromptParser("auto", columns, "auto", {}, None, "last")
+    assert parser.parse(parser.load(text), "text2text").kind == kind
 
 
 def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
