@@ -19,6 +19,7 @@ from raylm.models.folder import ONLY_PICKLE, read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
 from raylm.utils.sockets import shorten_for_socket
+from raylm.utils.urls import HUB_TIMEOUT_S
 
 if TYPE_CHECKING:
     from vllm import LLM, SamplingParams
@@ -106,16 +107,16 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
     model: a folder is not checked again (`locate_model`).
     engine: the options under vLLM's names.
     """
-    import httpx
-    from huggingface_hub import list_repo_files
+    from huggingface_hub import HfApi
 
     if Path(model).is_dir():
         return
     try:
-        suffixes = {Path(name).suffix for name in list_repo_files(model, revision=engine.get("revision"))}
-    except (OSError, ValueError, httpx.HTTPError):  # vLLM reads the cache, or reports the problem
+        files = HfApi().model_info(model, revision=engine.get("revision"), timeout=HUB_TIMEOUT_S).siblings or []
+    except Exception:  # the errors of the hub and of its HTTP client have no common class; vLLM tries the cache
         logger.warning("%s: the hub does not list its files, so it is not checked that they are safetensors", model)
         return
+    suffixes = {Path(file.rfilename).suffix for file in files if "/" not in file.rfilename}  # vLLM reads no subfolder
     if ".safetensors" not in suffixes and suffixes & {".bin", ".pt"}:
         raise ModelError(model, *ONLY_PICKLE)
 

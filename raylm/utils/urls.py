@@ -16,6 +16,8 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of hosts that only this machine can reach."""
 ALL_INTERFACES = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 """Hosts with which a server listens on all addresses -> the loopback address among them."""
+HUB_TIMEOUT_S = 10
+"""Time limit of a request for facts about a model or dataset of the Hugging Face hub."""
 _HIDDEN = "REMOVED"
 _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from huggingface_hub import HfApi, ModelInfo
 
 import raylm
 from raylm.config.engine import make_engine_paths_absolute
@@ -15,6 +16,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
 from raylm.utils.placement import Node
+from tests.ports import free_port
 
 ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout.rewards": "r.py:f"}
 
@@ -68,8 +70,15 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
 def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = {None: ["config.json", "pytorch_model.bin"], "converted": ["pytorch_model.bin", "model.safetensors"]}
-    monkeypatch.setattr("huggingface_hub.list_repo_files", lambda _, revision: files[revision])
+    files = {
+        None: ["config.json", "pytorch_model.bin", "other/model.safetensors"],
+        "converted": ["pytorch_model.bin", "model.safetensors"],
+    }
+
+    def describe(_: HfApi, model: str, revision: str | None, timeout: float) -> ModelInfo:
+        return ModelInfo(id=model, siblings=[{"rfilename": name} for name in files[revision]])
+
+    monkeypatch.setattr(HfApi, "model_info", describe)
     message = "org/old: contains weights in pickle format only"
     with pytest.raises(ModelError, match=message):
         plan_server(ServeConfig(model="org/old"), [Node({"CPU": 4})])
@@ -78,6 +87,11 @@ def test_a_model_of_the_hub_with_only_pickle_files_does_not_reach_vllm(
     check_hub_weights("org/old", {"revision": "converted"})
 
 
-def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    check_hub_weights("org/old", {})  # the tests are offline
+@pytest.mark.parametrize("is_offline_mode", [True, False])
+def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(
+    is_offline_mode: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", is_offline_mode)
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{free_port()}")
+    check_hub_weights("org/old", {})
     assert "org/old: the hub does not list its files" in caplog.text

@@ -23,6 +23,7 @@ from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fi
 from raylm.data.sources.readers import READERS, ReadOptions, read_rows
 from raylm.errors import DataError, suggest_name
 from raylm.utils.filesystem import format_path, get_scheme
+from raylm.utils.urls import HUB_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +33,6 @@ NUM_FIRST_ROWS = 200
 """Number of rows of a file whose columns are checked before all rows are read."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
-_HUB_TIMEOUT_S = 10
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
@@ -168,7 +168,7 @@ def _find_hub_commit(file: SourceFile) -> str:
     if revision and _COMMIT.fullmatch(revision):
         return revision
     try:
-        return HfApi().dataset_info(repository, revision=revision, timeout=_HUB_TIMEOUT_S).sha or ""
+        return HfApi().dataset_info(repository, revision=revision, timeout=HUB_TIMEOUT_S).sha or ""
     except Exception as error:  # the errors of the hub and of its HTTP client have no common class
         logger.debug("%s: the commit is unknown: %s", file.path, error)
         return ""
