@@ -11,7 +11,7 @@ from pydantic import JsonValue
 
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.serving.drift.reports import IGNORE_DRIFT_HEADER
+from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 from raylm.serving.middleware.asgi import get_route
 from raylm.serving.recording.recorder import CHAT_ROUTE, assign_id
 

@@ -14,11 +14,11 @@ from openai.types import Model
 
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
+from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
 from raylm.serving.client import connect_to_server
-from raylm.serving.drift.reports import IGNORE_DRIFT_HEADER
 from raylm.utils.display import ReadableResult
 from raylm.utils.urls import hide_secrets
 

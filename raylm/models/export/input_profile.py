@@ -20,6 +20,8 @@ logger = logging.getLogger(__name__)
 PROFILE_FILE = "input_profile.json"
 GGUF_KEY = "raylm.input_profile"
 """Key of the file's text in the metadata of a GGUF file."""
+IGNORE_DRIFT_HEADER = "X-Raylm-Ignore-Drift"
+"""A server does not compare a request that has this header with the profile."""
 ABSENT = ""
 """Digest of no system prompt, of no tools, and of a variable that is not set."""
 ON = "true"

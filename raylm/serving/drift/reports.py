@@ -14,8 +14,6 @@ from raylm.serving.middleware.access_log import encode_json_line
 from raylm.utils.ray_internals import find_serve_logs
 
 DRIFT_ROUTE = "/v1/drift"
-IGNORE_DRIFT_HEADER = "X-Raylm-Ignore-Drift"
-"""A request with this header is not compared, whatever its value."""
 
 
 class DriftCount(BaseModel):
