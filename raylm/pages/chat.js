@@ -3,7 +3,7 @@
 // One input for one or two conversations.
 class ChatPanel extends HTMLElement {
   #conversations = []
-  #choices = {models: []}
+  #choices = {models: [], second_models: []}
   #running = null
 
   connectedCallback() {
@@ -51,7 +51,7 @@ class ChatPanel extends HTMLElement {
     const problem = this.querySelector(".chat-problem")
     try {
       const {data} = await (await call("v1/models")).json()
-      this.#setChoices({models: data})
+      this.#setChoices({models: data, second_models: data})
       problem.replaceChildren()
     } catch (error) {
       showError(problem, error.status === 401 ? Error("Enter a valid API key of this server.") : error)
@@ -77,7 +77,7 @@ class ChatPanel extends HTMLElement {
     const [first, second] = this.#conversations
     this.#control("compare").ariaPressed = String(!second)
     if (second) return this.#conversations.pop().remove()
-    const {models, second: suggested} = this.#choices
+    const {second_models: models, second: suggested} = this.#choices
     const others = models.map(({id}) => id).filter(id => id !== first.model)
     const added = this.#addConversation()
     added.labelAsSecond()

@@ -30,6 +30,8 @@ class ChatChoices(BaseModel):
     first: str | None
     second: str | None
     """The model of the second side, once that is shown."""
+    second_models: list[ModelChoice]
+    """The choices of the second side. There, the base of a run has the run's system prompt, for a fair comparison."""
     is_comparing: bool
 
 
@@ -70,13 +72,15 @@ def render_chat(
     except RaylmError as error:
         return render(_TEMPLATE, catalog=catalog, error=str(error))
     models = _list_choices(catalog, chosen=[first_model, second_model])
-    if not second and first_model and second_model:  # a fair comparison gives the base model the same prompt
-        by_name = {choice.id: choice for choice in models}
-        by_name[second_model.name].system = by_name[first_model.name].system
+    second_models = {choice.id: choice for choice in models}
+    if not second and first_model and second_model:
+        system = second_models[first_model.name].system
+        second_models[second_model.name] = ModelChoice(id=second_model.name, system=system)
     choices = ChatChoices(
         models=models,
         first=first_model.name if first_model else None,
         second=second_model.name if second_model else None,
+        second_models=list(second_models.values()),
         is_comparing=bool(second),
     )
     return render(_TEMPLATE, catalog=catalog, choices=choices, drift=drift)

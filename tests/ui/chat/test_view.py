@@ -35,13 +35,13 @@ def test_a_run_is_chosen_with_its_system_prompt_and_its_base_model(
     trial = write_run(tmp_path / "runs" / "sweep" / "polite", "org/small", system="42")
     second.cards = make_cards("large", "org/large", "of-small", "polite") + make_cards("trial", str(trial / "export"))
     systems = {"small": None, "large": None, "large:polite": SYSTEM, "trial": "42"}
-    for run, tuned, base in (("polite", "large:polite", "large"), ("sweep/polite", "trial", "small")):
-        models = [{"id": name, "system": system} for name, system in (systems | {base: systems[tuned]}).items()]
-        expected = {"models": models, "first": tuned, "second": base, "is_comparing": False}
-        assert read_choices(client, run=run) == expected
     models = [{"id": name, "system": system} for name, system in systems.items()]
-    expected = {"models": models, "first": "large:polite", "second": "large", "is_comparing": True}
-    assert read_choices(client, model="polite", second="large") == expected
+    for run, tuned, base in (("polite", "large:polite", "large"), ("sweep/polite", "trial", "small")):
+        compared = [{"id": name, "system": system} for name, system in (systems | {base: systems[tuned]}).items()]
+        expected = {"models": models, "second_models": compared, "first": tuned, "second": base}
+        assert read_choices(client, run=run) == {**expected, "is_comparing": False}
+    expected = {"models": models, "second_models": models, "first": "large:polite", "second": "large"}
+    assert read_choices(client, model="polite", second="large") == {**expected, "is_comparing": True}
 
 
 def test_requests_that_differ_from_the_training_are_shown(
