@@ -47,7 +47,7 @@ def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) ->
     check_no_secrets(engine, "engine")
 
 
-_PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|(?!root_path).+_(path|plugin)")
+_PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|(?!root_path).+_(path|plugin|file|dir)")
 """Matches names of arguments that can name a file or folder. Other values may be the name of a file by chance.
 `root_path` is a part of a URL."""
 
@@ -56,7 +56,13 @@ def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments for an engine with another working directory. Hub ids and Jinja text do not change."""
     names = {key: value for key, value in engine.items() if _PATH_KEY.fullmatch(key) and isinstance(value, str)}
     paths = {key: os.path.expanduser(name) for key, name in names.items()}
-    return {**engine, **{key: os.path.abspath(path) for key, path in paths.items() if os.path.exists(path)}}
+    absolute = {**engine, **{key: os.path.abspath(path) for key, path in paths.items() if os.path.exists(path)}}
+    speculation = engine.get("speculative_config")
+    if isinstance(speculation, dict) and isinstance(speculation.get("model"), str):
+        draft = os.path.expanduser(speculation["model"])
+        if os.path.exists(draft):
+            absolute["speculative_config"] = {**speculation, "model": os.path.abspath(draft)}
+    return absolute
 
 
 _PARALLEL_SIZES = (

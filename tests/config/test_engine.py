@@ -55,11 +55,15 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     paths = {"tokenizer": "tok", "tool_parser_plugin": "parser.py", "allowed_local_media_path": "media"}
+    paths |= {"download_dir": "downloads", "log_config_file": "logging.json"}
     others = {"hf_config_path": "org/model", "tool_call_parser": "hermes", "root_path": "hermes", "max_num_seqs": 4}
     for name in (*paths.values(), "hermes"):
         Path(name).touch()
     expected = {key: str(tmp_path / name) for key, name in paths.items()} | others
     assert make_engine_paths_absolute(paths | others) == expected
+    for draft, absolute in (("tok", expected["tokenizer"]), ("org/draft", "org/draft")):
+        engine = make_engine_paths_absolute({"speculative_config": {"model": draft, "method": "draft_model"}})
+        assert engine == {"speculative_config": {"model": absolute, "method": "draft_model"}}
     monkeypatch.setenv("HOME", str(tmp_path))
     assert make_engine_paths_absolute({"tokenizer": "~/tok"}) == {"tokenizer": expected["tokenizer"]}
     rollout = make_inputs_absolute(load_config(TrainConfig, {**ONLINE, "rollout.engine": paths | others})).rollout
