@@ -197,11 +197,11 @@ def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokeniz
 
 @pytest.mark.parametrize(
     ("columns", "kind"),
-    [({"prompt": "input", "response": "output"}, "conversation"), ({"output": "better"}, "continuation")],
+    [({"prompt": "input", "response": "output"}, "conversation"), ({"output": "better"}, "text2text")],
 )
 def test_columns_can_replace_the_type_of_an_lmflow_file(columns: dict[str, str], kind: str) -> None:
     row = {"input": QUESTION, "output": "Yes.", "better": "No."}
-    if kind == "continuation":
+    if kind == "text2text":
         row["instruction"] = "Answer."  # without the type, it would be Alpaca
     text = json.dumps(row)
     assert parse_text(text, "text2text", SourceFile("a", columns=columns), {}).kind == kind
