@@ -168,13 +168,7 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
             training.max_epochs,
         )
     elif num_steps < FEW_STEPS and training.max_steps is None:
-        logger.warning(
-            "The run has only %s, so the model learns little. Lower training.global_batch_size (%d), or raise "
-            "training.num_epochs (%d).",
-            steps,
-            training.global_batch_size,
-            training.max_epochs,
-        )
+        logger.warning("The run has only %s, so the model learns little. %s", steps, _suggest_more_steps(config))
     if warmup > num_steps:
         logger.warning(
             "schedule.warmup_steps=%d is longer than the run (%s), so the learning rate reaches only %.0f %% of its "
@@ -205,3 +199,13 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
     num_epochs = math.ceil(num_steps / epoch_steps)
     tokens_per_step = round(lengths[epoch.sequences].sum() * scale / epoch_steps)
     return StepEstimate((epoch_steps,) * num_epochs, num_steps, tokens_per_step)
+
+
+def _suggest_more_steps(config: TrainConfig) -> str:
+    batch_size = config.training.global_batch_size
+    epochs = f"training.num_epochs ({config.training.max_epochs})"
+    if batch_size > 1:
+        return f"Lower training.global_batch_size ({batch_size}), or raise {epochs}."
+    if config.data.packing and not config.objective.is_online:
+        return f"Set data.packing=false, so that a step has fewer rows, or raise {epochs}."
+    return f"Raise {epochs}."

@@ -64,6 +64,8 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
             9,
             "The run has only 9 steps, so the model learns little. Lower training.global_batch_size (4), or raise ",
         ),
+        (["training.global_batch_size=1", "training.micro_batch_size=1"], 9, "little. Set data.packing=false, so that"),
+        (["training.global_batch_size=1", "training.micro_batch_size=1", "data.packing=false"], 9, "little. Raise "),
         ([], 10, ""),
         (["training.max_steps=3"], 3, ""),
         (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
