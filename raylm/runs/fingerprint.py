@@ -97,7 +97,7 @@ def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
     fingerprints = {}
     for key, value in flatten(engine).items():
         items = value if isinstance(value, list) else [value]
-        texts = [item for item in items if isinstance(item, str)]
+        texts = [os.path.expanduser(item) for item in items if isinstance(item, str)]
         for position, text in enumerate(texts):
             if _ENGINE_CODE.fullmatch(key):
                 is_dotted = ":" not in text and not text.endswith(".py")

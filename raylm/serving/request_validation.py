@@ -48,7 +48,7 @@ def add_request_validation(
 
     supports_auto_tool_choice: False if only forced tool calls work.
     load_adapter: called with the `model` of each request.
-    watch_chat: called with the body of each chat completion that has passed the checks and has no IGNORE_DRIFT_HEADER.
+    watch_chat: called with the body of each chat completion that has passed the checks (see IGNORE_DRIFT_HEADER).
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
@@ -62,7 +62,7 @@ def add_request_validation(
         assign_id(raw_request.scope, body)
         if load_adapter is not None:
             await load_adapter(body.get("model"))
-        if watch_chat is not None and route == CHAT_ROUTE and IGNORE_DRIFT_HEADER not in raw_request.headers:
+        if watch_chat is not None and route == CHAT_ROUTE and raw_request.headers.get(IGNORE_DRIFT_HEADER) != "1":
             watch_chat(body)
 
     add_json_body_hook(app, validate)

@@ -13,6 +13,7 @@ from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.engines.vllm_engine import check_hub_weights
 from raylm.errors import ConfigError, ModelError
+from raylm.runs.fingerprint import fingerprint_engine_files
 from raylm.serving.plan import plan_server
 from raylm.training.resolve import make_inputs_absolute
 from raylm.utils.placement import Node
@@ -66,6 +67,9 @@ def test_paths_are_absolute_for_engines_with_another_working_directory(
         assert engine == {"speculative_config": {"model": absolute, "method": "draft_model"}}
     monkeypatch.setenv("HOME", str(tmp_path))
     assert make_engine_paths_absolute({"tokenizer": "~/tok"}) == {"tokenizer": expected["tokenizer"]}
+    fingerprints = fingerprint_engine_files({"tokenizer": expected["tokenizer"]})
+    assert fingerprints
+    assert fingerprint_engine_files({"tokenizer": "~/tok"}) == fingerprints
     rollout = make_inputs_absolute(load_config(TrainConfig, {**ONLINE, "rollout.engine": paths | others})).rollout
     assert rollout is not None
     assert rollout.engine == expected

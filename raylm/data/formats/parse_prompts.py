@@ -57,8 +57,9 @@ def detect_prompt_format(row: Mapping[str, Any]) -> str:
     except RowProblem:
         if prompt_format:
             return prompt_format
+        has_text = any(isinstance(value, str) and value for value in row.values())  # it may be the prompt
         for key, name in _FORMATS_BY_PROMPT_KEY:
-            if key in row:  # an empty cell, which parsing then reports
+            if key in row and not has_text:  # an empty cell, which parsing then reports
                 return name
         raise
     if name == "image_text" and row.get("text") is None:

@@ -209,6 +209,17 @@ def test_columns_can_replace_the_type_of_an_lmflow_file(columns: dict[str, str],
     assert parser.parse(parser.load(text), "text2text").kind == kind
 
 
+def test_prompts_keep_the_type_of_an_lmflow_file_if_only_the_completion_is_renamed() -> None:
+    parser = PromptParser("auto", {"reference": "output"}, "auto", {}, None, "last")
+    row = parser.load(json.dumps({"instruction": "Answer.", "input": QUESTION, "output": "Yes."}))
+    assert parser.parse(row, "text2text").kind == "text2text"
+
+
+def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
+    with pytest.raises(RowProblem, match="columns"):
+        PromptParser("auto", {}, "auto", {}, None, "last").parse({"query": QUESTION, "input": None})
+
+
 def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
     columns = {"prompt": "Guest", "response": "Our reply"}
     assert parse_row({"Guest": QUESTION, "Our reply": ""}, "auto", {}, columns).empty == "Our reply"
