@@ -111,10 +111,15 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
 
     if Path(model).is_dir():
         return
+    reason = "its response has no files"
     try:
-        files = HfApi().model_info(model, revision=engine.get("revision"), timeout=HUB_TIMEOUT_S).siblings or []
-    except Exception:  # the errors of the hub and of its HTTP client have no common class; vLLM tries the cache
-        logger.warning("%s: the hub does not list its files, so it is not checked that they are safetensors", model)
+        files = HfApi().model_info(model, revision=engine.get("revision"), timeout=HUB_TIMEOUT_S).siblings
+    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
+        files = None
+        reason = type(error).__name__  # its text can have a URL with credentials
+    if not files:  # vLLM tries the cache
+        message = "%s: the hub does not list its files (%s), so it is not checked that they are safetensors"
+        logger.warning(message, model, reason)
         return
     suffixes = {Path(file.rfilename).suffix for file in files if "/" not in file.rfilename}  # vLLM reads no subfolder
     if ".safetensors" not in suffixes and suffixes & {".bin", ".pt"}:
