@@ -71,8 +71,13 @@ WITHOUT_SERVE = """
 import subprocess
 import sys
 import time
+import psutil
 from raylm.utils.cluster import connect_to_ray, has_died
 from raylm.serving.processes import clean_up_processes
+
+def is_connected(address):
+    port = int(address.rpartition(":")[2])
+    return any(each.raddr and each.raddr.port == port for each in psutil.Process().net_connections())
 
 with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=1) as ray:
     address = ray.get_runtime_context().gcs_address
@@ -81,7 +86,9 @@ with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_
         print(subprocess.Popen(["sleep", "999"], start_new_session=True).pid, flush=True)
         time.sleep(999)
     finally:
-        while not has_died(address):  # a request that Ray is answering when it ends would abort this process at once
+        # Ray closes its port first, and then its connections. It cancels a request that it receives in between, and
+        # ray.nodes() would then abort this process immediately.
+        while not has_died(address) or is_connected(address):
             time.sleep(0.1)
         ray.nodes()  # waits for a Ray that has ended, and would abort this process later
 """
