@@ -90,7 +90,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group(group))
         if suite_of(item) == "slow" and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
-    order = sorted(groups, key=lambda name: (name in SHARED, max(map(_timeout_s, groups[name]))), reverse=True)
+    order = sorted(groups, key=lambda name: (name in SHARED, sum(map(_timeout_s, groups[name]))), reverse=True)
     items[:] = [item for name in order for item in groups[name]]
 
 

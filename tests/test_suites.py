@@ -90,6 +90,15 @@ def test_each_test_has_one_suite_and_a_group_starts_its_cluster_once(
     assert run_pytest(tmp_path, SUITES, "--suite", suite)[:2] == (0, events)
 
 
+def test_a_file_with_many_short_tests_starts_before_one_with_a_long_test(tmp_path: Path) -> None:
+    """Otherwise, one process would run it at the end, while the others have nothing to do."""
+    files = {
+        "test_a.py": "import pytest\n@pytest.mark.timeout(30)\ndef test_long(): pass",
+        "test_b.py": "import pytest\npytestmark = pytest.mark.timeout(20)\ndef test_1(): pass\ndef test_2(): pass",
+    }
+    assert run_pytest(tmp_path, files)[:2] == (0, ["1", "2", "long"])
+
+
 def test_a_killed_run_resumes_with_the_tests_that_have_not_passed(tmp_path: Path) -> None:
     """The first run has no process of pytest-xdist, whose last reports a kill could overtake."""
     files = {"test_all.py": UNRELIABLE}
