@@ -13,8 +13,8 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
-from raylm.data.formats.parse import ParsedRow, choose_format
-from raylm.data.formats.parse_prompts import has_turns, parse_prompt_row
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse_prompts import choose_prompt_format, has_turns, parse_prompt_row
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
@@ -118,7 +118,7 @@ class PromptParser:
         )
 
     def _resolve_format(self, declared_format: str) -> str:
-        return choose_format(self.format, declared_format, self.columns)
+        return choose_prompt_format(self.format, declared_format, self.columns)
 
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:

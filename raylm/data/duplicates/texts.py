@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.data.formats.parse import ParsedRow, choose_format
-from raylm.data.formats.parse_prompts import parse_prompt_row
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.schema import IGNORE_INDEX, RowProblem, load_json
 from raylm.data.sources.readers import RawRow, format_position
@@ -49,7 +49,7 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
     """Returns the texts of a row of any format, whose completion can be missing. Returns None if it is malformed."""
     if raw.text is None:
         return None
-    format_name = choose_format(file.format, raw.format, file.columns)
+    format_name = choose_prompt_format(file.format, raw.format, file.columns)
     try:
         row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):

@@ -280,11 +280,11 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
 
 def choose_format(setting: str, declared_format: str, columns: Columns) -> str:
     """Returns the format of a file's rows, or `auto`. The user's setting comes first, and then the format that the file
-    declares, unless `columns` gives its first key another name. Prompts do not need its other keys."""
+    declares, unless `columns` gives its keys other names."""
     if setting != "auto" or not declared_format:
         return setting
     renamed_keys = get_mapped_columns(columns) - columns.keys()
-    return "auto" if FORMATS[declared_format].keys[0] in renamed_keys else declared_format
+    return declared_format if renamed_keys.isdisjoint(FORMATS[declared_format].keys) else "auto"
 
 
 def detect_format(instance: Mapping[str, Any]) -> str:

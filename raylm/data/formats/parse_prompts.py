@@ -4,7 +4,8 @@ missing."""
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.data.formats.parse import ParsedRow, detect_format, parse_row
+from raylm.data.formats.parse import ParsedRow, choose_format, detect_format, parse_row
+from raylm.data.formats.renaming import Columns
 from raylm.data.schema import RowProblem
 
 _COMPLETION_KEYS = {
@@ -42,6 +43,14 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
     return parse_row(row, name, role_map, {})
 
 
+def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:
+    """Returns `choose_format` for prompts. A file keeps its format if its completion, which can be missing, becomes the
+    reference."""
+    if columns.get("reference") == _COMPLETION_KEYS.get(declared_format):
+        columns = {key: names for key, names in columns.items() if key != "reference"}
+    return choose_format(setting, declared_format, columns)
+
+
 def has_turns(row: Mapping[str, Any], format_name: str) -> bool:
     """Returns whether a row is a list of user turns that each get a completion, as in MT-Bench."""
     return format_name in ("auto", "conversation") and isinstance(row.get("turns"), list) and "messages" not in row
@@ -57,9 +66,10 @@ def detect_prompt_format(row: Mapping[str, Any]) -> str:
     except RowProblem:
         if prompt_format:
             return prompt_format
-        has_text = any(isinstance(value, str) and value for value in row.values())  # it may be the prompt
+        has_text = any(isinstance(value, str) and value for value in row.values())
         for key, name in _FORMATS_BY_PROMPT_KEY:
-            if key in row and not has_text:  # an empty cell, which parsing then reports
+            is_optional = key == "input" and has_text  # as in Alpaca, where another column is the prompt
+            if key in row and not is_optional:  # an empty cell, which parsing then reports
                 return name
         raise
     if name == "image_text" and row.get("text") is None:

@@ -215,6 +215,46 @@ def test_prompts_keep_the_type_of_an_lmflow_file_if_only_the_completion_is_renam
     assert parser.parse(row, "text2text").kind == "text2text"
 
 
+def test_the_output_of_an_lmflow_file_can_be_the_prompt() -> None:
+    parser = PromptParser("auto", {"prompt": "output"}, "auto", {}, None, "last")
+    prompt = parser.build_prompt(parser.load(json.dumps({"input": QUESTION, "output": ANSWER})), "text2text")
+    assert prompt.messages == ({"role": "user", "content": ANSWER},)
+
+
+@pytest.mark.parametrize(
+    ("declared_format", "row", "columns", "kind"),
+    [
+        ("text2text", {"input": QUESTION, "output": ANSWER}, {"text": "output"}, "text"),
+        ("text2text", {"prompt": QUESTION, "output": ANSWER}, {"response": "output"}, "conversation"),
+        (
+            "paired_text_to_text",
+            {"prompt": QUESTION, "chosen": ANSWER, "rejected": "No."},
+            {"response": "chosen"},
+            "conversation",
+        ),
+    ],
+)
+def test_renaming_any_key_replaces_the_type_of_an_lmflow_file_in_training(
+    declared_format: str, row: Row, columns: dict[str, str], kind: str
+) -> None:
+    assert parse_text(json.dumps(row), declared_format, SourceFile("a", columns=columns), {}).kind == kind
+
+
+@pytest.mark.parametrize(
+    ("declared_format", "row", "reference"),
+    [
+        ("paired_text_to_text", {"prompt": QUESTION, "chosen": ANSWER, "rejected": "No."}, "chosen"),
+        ("text_to_textlist", {"input": QUESTION, "output": [ANSWER]}, "output"),
+    ],
+)
+def test_a_key_that_the_type_of_an_lmflow_file_needs_can_be_the_reference(
+    declared_format: str, row: Row, reference: str
+) -> None:
+    parser = PromptParser("auto", {"reference": reference}, "auto", {}, None, "last")
+    prompt = parser.build_prompt(parser.load(json.dumps(row)), declared_format)
+    assert (prompt.messages, prompt.reference) == (({"role": "user", "content": QUESTION},), row[reference])
+
+
 def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
     with pytest.raises(RowProblem, match="columns"):
         PromptParser("auto", {}, "auto", {}, None, "last").parse({"query": QUESTION, "input": None})
@@ -227,7 +267,7 @@ def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
         parse_row({"Guest": QUESTION, "Our reply": None}, "auto", {}, columns)
     parser = PromptParser("auto", {"prompt": "Guest"}, "auto", {}, None, "last")
     with pytest.raises(RowProblem, match="Guest is null"):
-        parser.parse(parser.load('{"Guest": null}'))
+        parser.parse(parser.load('{"Guest": null, "Hotel": "Ritz"}'))
 
 
 @pytest.mark.parametrize("row", PROMPT_LAYOUTS, ids=name_of)
