@@ -367,17 +367,22 @@ class _Supervisor(Generic[T]):
 
 
 def _end_descendants() -> None:
-    """Sends SIGTERM to all descendants, and later SIGKILL. Does not wait for processes that cannot be killed."""
+    """Sends SIGTERM to all descendants, and later SIGKILL. Does not wait for processes that cannot be killed.
+
+    A process that starts in between may clean up for its parent, so it gets SIGTERM only after that parent has ended.
+    """
     started = time.monotonic()
     terminated: set[int] = set()
+    is_first_scan = True
     while _has_children() and time.monotonic() < started + 2 * _GRACE_S:
         for process in psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
                 if time.monotonic() > started + _GRACE_S:
                     process.kill()
-                elif process.pid not in terminated:
+                elif process.pid not in terminated and (is_first_scan or process.ppid() == os.getpid()):
                     process.terminate()
                     terminated.add(process.pid)
+        is_first_scan = False
         time.sleep(max(0.01, (time.monotonic() - started) / 10))
 
 

@@ -269,9 +269,9 @@ class Tickets:
 
 def test_a_context_manager_is_exited_after_a_timeout(policy: ScriptedModel, tmp_path: Path) -> None:
     (tmp_path / "tickets.py").write_text(TICKETS)
-    (outcome,) = run(policy.address, [{"prompt": "Help."}], environment=f"{tmp_path}/tickets.py:Tickets", timeout_s=3)
+    (outcome,) = run(policy.address, [{"prompt": "Help."}], environment=f"{tmp_path}/tickets.py:Tickets", timeout_s=6)
     assert outcome == AgentOutcome(
-        None, f"did not end within 3 s ({tmp_path}/tickets.py, line 20, in get_reward)", True
+        None, f"did not end within 6 s ({tmp_path}/tickets.py, line 20, in get_reward)", True
     )
     assert (tmp_path / "state").read_text() == "exited"
     assert [tool["function"]["name"] for tool in policy.requests[0]["tools"]] == ["close"]
@@ -400,7 +400,7 @@ def test_an_environment_is_checked_without_calling_its_service(paid_service: Scr
 
 SCRIPT = """#!/bin/sh
 cd "$(dirname "$0")"
-trap 'touch cleaned; exit' TERM
+trap 'sleep 0.2 && touch cleaned; exit' TERM
 echo "$RAYLM_SEED $RAYLM_GROUP_SEED" > seeds
 sleep 1000 &
 echo $! > new && mv new pid
