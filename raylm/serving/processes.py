@@ -1,6 +1,7 @@
 """Ends the processes that a server has started and left behind."""
 
 import logging
+import math
 import os
 import shutil
 import signal
@@ -61,13 +62,13 @@ class ChildProcesses:
         This handles a SIGTERM that Ray has received too, for example because systemd sends it to all processes of a
         unit. Each call to Ray would then block for a minute.
         """
-        ray_dead_s = 0.0
-        while ray_dead_s < _GRACE_S:
+        deadline = math.inf
+        while time.monotonic() < deadline:
             if self._block_has_ended.wait(_POLL_S):
                 return
             self.record()
             if has_died(gcs_address):
-                ray_dead_s += _POLL_S
+                deadline = min(deadline, time.monotonic() + _GRACE_S)
         logger.warning("Ray has ended before the server: killing the processes of both")
         for signal_number in (
             signal.SIGSTOP,
@@ -75,8 +76,9 @@ class ChildProcesses:
         ):  # stop them first, so that no proxy starts another HAProxy
             self.record()
             _send_signal(signal_number, self._parents)
-        _wait_for_exit(self._parents)
+        # Before the wait, during which `connect_to_ray` may end this process. Killed processes write no more files.
         shutil.rmtree(self.temporary_folder, ignore_errors=True)
+        _wait_for_exit(self._parents)
         os._exit(128 + signal.SIGTERM)  # the main thread may be blocked in a call to Ray
 
 
