@@ -25,6 +25,7 @@ from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
 from raylm.utils.placement import Node
+from tests.conftest import is_running
 from tests.ports import free_port
 
 TWO_CORES = [Node({"CPU": 2.0})]
@@ -317,7 +318,7 @@ def test_a_process_that_outlives_its_parent_is_ended_by_its_id() -> None:
         children.record()
         other.kill()
         other.wait()
-    assert not late.is_running() or late.status() == psutil.STATUS_ZOMBIE
+    assert not is_running(late)
     assert orphan.is_running()
     orphan.kill()
     parent.communicate()

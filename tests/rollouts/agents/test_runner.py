@@ -29,6 +29,10 @@ class Shop:
 
     def reset(self, prompt, fault=""):
         self.fault, self.calls = fault, 0
+        if not fault:  # waits for conversations at the same time; not in the tool, which has a time limit
+            (HERE / f"{os.getpid()}.here").touch()
+            while len(list(HERE.glob("*.here"))) < 4:
+                time.sleep(0.05)
         return " Please."
 
     def search(self, query: str, limit: int = 3) -> str:
@@ -51,9 +55,6 @@ class Shop:
             os._exit(3)
         if self.fault == "long":
             return "full"
-        (HERE / f"{os.getpid()}.here").touch()
-        while len(list(HERE.glob("*.here"))) < 4:  # conversations at the same time
-            time.sleep(0.05)
         return f"{limit} times {query}"
 
     def get_reward(self):
