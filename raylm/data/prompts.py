@@ -14,7 +14,7 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.parse_prompts import choose_prompt_format, has_turns, parse_prompt_row
+from raylm.data.formats.parse_prompts import PROMPT_KEYS, choose_prompt_format, has_turns, parse_prompt_row
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
@@ -78,11 +78,13 @@ class PromptParser:
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row that `load` has returned. declared_format: see `build_prompt`. Raises RowProblem."""
         try:
-            return parse_prompt_row(row, self._resolve_format(declared_format), self.role_map)
+            parsed = parse_prompt_row(row, self._resolve_format(declared_format), self.role_map)
+            self._check_prompt_is_read(parsed)
         except LayoutProblem as problem:
             raise add_advice(problem, row, self.file, self.use) from None
         except RowProblem as problem:
             raise name_columns_in(problem, self.columns) from None
+        return parsed
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
         """Returns the prompt of a row. declared_format: the row's format if its file declares one. Raises
@@ -119,6 +121,15 @@ class PromptParser:
 
     def _resolve_format(self, declared_format: str) -> str:
         return choose_prompt_format(self.format, declared_format, self.columns)
+
+    def _check_prompt_is_read(self, parsed: ParsedRow) -> None:
+        """Raises LayoutProblem if `columns` names a prompt, but the format of the row has taken another column. Keys
+        other than `prompt` may be meant for a reward function."""
+        for key in parsed.ignored_columns:
+            if key not in self.columns or key not in PROMPT_KEYS:
+                continue
+            if key == "prompt" or not self.use.uses(key, has_content=True):
+                raise LayoutProblem(f"has {key} in `columns`, but its other columns have a format without {key}.")
 
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:

@@ -24,6 +24,8 @@ _FORMATS_BY_PROMPT_KEY = (
     ("input", "text2text"),
 )
 """Key of a row that has only a prompt -> format of the row."""
+PROMPT_KEYS = ("prompt", "question", "instruction", "input", "text", "messages", "conversations", "turns")
+"""Keys from which one of the formats reads the prompt."""
 
 
 def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping[str, str]) -> ParsedRow:
@@ -44,11 +46,15 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
 
 
 def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:
-    """Returns `choose_format` for prompts. A file keeps its format if its completion, which can be missing, becomes the
-    reference."""
-    if columns.get("reference") == _COMPLETION_KEYS.get(declared_format):
-        columns = {key: names for key, names in columns.items() if key != "reference"}
-    return choose_format(setting, declared_format, columns)
+    """Returns `choose_format` for prompts. A file keeps its format if its completion, which can be missing, gets
+    another name, such as `reference`, unless it becomes the prompt."""
+    completion_key = _COMPLETION_KEYS.get(declared_format)
+    relevant_columns = {
+        key: names
+        for key, names in columns.items()
+        if key in PROMPT_KEYS or names not in (completion_key, (completion_key,))
+    }
+    return choose_format(setting, declared_format, relevant_columns)
 
 
 def has_turns(row: Mapping[str, Any], format_name: str) -> bool:

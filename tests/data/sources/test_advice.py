@@ -18,6 +18,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
+from raylm.data.formats.renaming import Columns
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import read_files
@@ -253,6 +254,29 @@ def test_a_key_that_the_type_of_an_lmflow_file_needs_can_be_the_reference(
     parser = PromptParser("auto", {"reference": reference}, "auto", {}, None, "last")
     prompt = parser.build_prompt(parser.load(json.dumps(row)), declared_format)
     assert (prompt.messages, prompt.reference) == (({"role": "user", "content": QUESTION},), row[reference])
+
+
+@pytest.mark.parametrize("columns", [{"answer": "output"}, {"reference": ("output",)}])
+def test_no_other_column_becomes_the_prompt_if_the_output_of_an_lmflow_file_is_renamed(columns: Columns) -> None:
+    parser = PromptParser("auto", columns, "auto", {}, None, "last")
+    row = parser.load(json.dumps({"input": QUESTION, "output": ANSWER, "text": QUESTION + ANSWER}))
+    assert parser.build_prompt(row, "text2text").messages == ({"role": "user", "content": QUESTION},)
+
+
+@pytest.mark.parametrize("declared_format", ["text2text", ""])
+@pytest.mark.parametrize("key", ["prompt", "question"])
+def test_a_prompt_in_columns_is_never_ignored(key: str, declared_format: str) -> None:
+    parser = PromptParser("auto", {key: "task"}, "auto", {}, None, "last", use=PromptUse(frozenset()))
+    row = parser.load(json.dumps({"task": QUESTION, "input": THOUGHT, "output": ANSWER}))
+    with pytest.raises(RowProblem, match=f"has {key} in `columns`, but"):
+        parser.parse(row, declared_format)
+
+
+def test_columns_can_name_a_question_for_a_reward_function() -> None:
+    use = PromptUse(frozenset({"question"}))
+    parser = PromptParser("auto", {"question": "task"}, "auto", {}, None, "last", use=use)
+    row = parser.load(json.dumps({"task": QUESTION, "input": THOUGHT, "output": ANSWER}))
+    assert parser.build_prompt(row).messages == ({"role": "user", "content": THOUGHT},)
 
 
 def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
