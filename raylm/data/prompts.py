@@ -14,7 +14,7 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.formats.parse_prompts import PROMPT_KEYS, choose_prompt_format, has_turns, parse_prompt_row
+from raylm.data.formats.parse_prompts import PROMPT_SOURCE_KEYS, choose_prompt_format, has_turns, parse_prompt_row
 from raylm.data.formats.renaming import Columns, name_columns_in, rename_columns
 from raylm.data.schema import LayoutProblem, Message, RowProblem, Tool, load_json
 from raylm.data.sources.advice import ContentCounter, add_advice
@@ -126,7 +126,7 @@ class PromptParser:
         """Raises LayoutProblem if `columns` names a prompt, but the format of the row has taken another column. Keys
         other than `prompt` may be meant for a reward function."""
         for key in parsed.ignored_columns:
-            if key not in self.columns or key not in PROMPT_KEYS:
+            if key not in self.columns or key not in PROMPT_SOURCE_KEYS:
                 continue
             if key == "prompt" or not self.use.uses(key, has_content=True):
                 raise LayoutProblem(f"has {key} in `columns`, but its other columns have a format without {key}.")

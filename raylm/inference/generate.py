@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from raylm import errors
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
 from raylm.config.generate import GenerateConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow
@@ -108,7 +108,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     files = list_files(config.data, "the setting data")
     _check_output_is_no_input(config, files)
     count_unused_records(files)
-    warn_about_unused_content(files, config.role_map, PromptUse(frozenset()))
+    warn_about_unused_content(files, config.role_map, NO_REWARDS)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     check_hub_weights(folder, config.engine)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts, load_message_images
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, RowProblem, as_row_problem
@@ -378,7 +378,7 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
         turns=config.turns,
         accepts_images=True,
         file=file,
-        use=PromptUse(frozenset()),  # no reward function reads the other columns
+        use=NO_REWARDS,
     )
 
 

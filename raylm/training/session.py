@@ -24,11 +24,12 @@ from raylm.config.data import SourceConfig
 from raylm.config.objective import ROW_KINDS
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.batching.reader import BatchIndices
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
+from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable

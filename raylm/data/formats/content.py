@@ -158,6 +158,10 @@ class PromptUse:
         return self.has_kwargs and not is_for_prompt and _MEDIA_WORDS.isdisjoint(meaning.stem)
 
 
+NO_REWARDS = PromptUse(frozenset())
+"""Use of prompts without reward functions, so that their other columns are not read."""
+
+
 @lru_cache(maxsize=4096)
 def read_name(name: str) -> ColumnName:
     """Returns the meaning of a column's name."""

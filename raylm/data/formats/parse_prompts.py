@@ -24,7 +24,7 @@ _FORMATS_BY_PROMPT_KEY = (
     ("input", "text2text"),
 )
 """Key of a row that has only a prompt -> format of the row."""
-PROMPT_KEYS = ("prompt", "question", "instruction", "input", "text", "messages", "conversations", "turns")
+PROMPT_SOURCE_KEYS = ("prompt", "question", "instruction", "input", "text", "messages", "conversations", "turns")
 """Keys from which one of the formats reads the prompt."""
 
 
@@ -52,7 +52,7 @@ def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -
     relevant_columns = {
         key: names
         for key, names in columns.items()
-        if key in PROMPT_KEYS or names not in (completion_key, (completion_key,))
+        if key in PROMPT_SOURCE_KEYS or names not in (completion_key, (completion_key,))
     }
     return choose_format(setting, declared_format, relevant_columns)
 

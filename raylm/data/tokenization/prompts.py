@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
-from raylm.data.formats.content import PromptUse
+from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.formats.parse import describe_column
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
@@ -33,8 +33,6 @@ PROMPTS_SCHEMA = TOKENS_SCHEMA.append(pa.field("location", pa.string())).append(
 """`location`: file and row, for messages. `row`: JSON text with the arguments of reward functions, `prompt` and
 `columns`. If the model gets more than the prompt, such as a system prompt, `template_input` is the whole
 conversation."""
-NO_REWARDS = PromptUse(frozenset())
-"""Use of prompts without reward functions, so that their other columns are not read."""
 
 
 class PromptReader:

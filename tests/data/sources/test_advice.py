@@ -16,7 +16,7 @@ from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.data.formats.content import PromptUse
+from raylm.data.formats.content import NO_REWARDS, PromptUse
 from raylm.data.formats.parse import parse_row
 from raylm.data.formats.renaming import Columns
 from raylm.data.prompts import PromptParser
@@ -24,7 +24,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows, check_unused_content, iterate_rows, parse_text
-from raylm.data.tokenization.prompts import NO_REWARDS, PromptReader
+from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
@@ -266,7 +266,7 @@ def test_no_other_column_becomes_the_prompt_if_the_output_of_an_lmflow_file_is_r
 @pytest.mark.parametrize("declared_format", ["text2text", ""])
 @pytest.mark.parametrize("key", ["prompt", "question"])
 def test_a_prompt_in_columns_is_never_ignored(key: str, declared_format: str) -> None:
-    parser = PromptParser("auto", {key: "task"}, "auto", {}, None, "last", use=PromptUse(frozenset()))
+    parser = PromptParser("auto", {key: "task"}, "auto", {}, None, "last", use=NO_REWARDS)
     row = parser.load(json.dumps({"task": QUESTION, "input": THOUGHT, "output": ANSWER}))
     with pytest.raises(RowProblem, match=f"has {key} in `columns`, but"):
         parser.parse(row, declared_format)

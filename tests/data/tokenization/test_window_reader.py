@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PromptOptions
-from raylm.data.tokenization.prompts import NO_REWARDS
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable, gather_sequences
