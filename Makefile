@@ -78,9 +78,8 @@ test: setup-dev
 test-integration: setup-dev
 	$(PYTEST) --suite integration $(PARALLEL) $(ARGS)
 
-# `make test-slow ARGS=--resume` continues with the tests that have not passed.
 test-slow: setup-dev
-	$(PYTEST) --suite slow $(PARALLEL) --record=.pytest_cache/slow-passed.txt $(ARGS)
+	$(PYTEST) --suite slow $(PARALLEL) $(ARGS)
 
 test-gpu: setup-dev
 	$(PYTEST) --suite gpu tests/gpu $(ARGS)

@@ -1,6 +1,7 @@
 """Checks the layers in docs/architecture.md for all imports in raylm/, also those in functions and in strings."""
 
 import ast
+import functools
 import re
 from collections import Counter, defaultdict
 from graphlib import TopologicalSorter
@@ -32,7 +33,8 @@ MODULE_IN_STRING = re.compile(r"(raylm(?:\.\w+){2,})(?::\w+)?")
 """Such as raylm.optim.soap:Soap, which a table imports later, or a class that vLLM imports."""
 
 
-def read_imports(source: str) -> set[str]:
+@functools.cache
+def read_imports(source: str) -> frozenset[str]:
     """Returns the dotted names that a file imports or has as a string."""
     names = set()
     for node in ast.walk(ast.parse(source)):
@@ -42,15 +44,16 @@ def read_imports(source: str) -> set[str]:
             names |= {f"{node.module}.{alias.name}" for alias in node.names}
         elif isinstance(node, ast.Constant) and (match := MODULE_IN_STRING.fullmatch(str(node.value))):
             names.add(match[1])
-    return names
+    return frozenset(names)
 
 
+@functools.cache
 def find_file(name: str) -> Path:
     """Returns the file of raylm that defines a dotted name."""
     parts = name.split(".")
     while True:
         for path in (Path(*parts).with_suffix(".py"), Path(*parts, "__init__.py")):
-            if path in FILES:
+            if (ROOT / path).is_file():
                 return path
         parts.pop()
 
@@ -70,9 +73,9 @@ def find_violations(path: Path, source: str) -> list[str]:
     return violations
 
 
-@pytest.mark.parametrize("path", FILES, ids=Path.as_posix)
-def test_imports_point_down(path: Path) -> None:
-    assert find_violations(path, (ROOT / path).read_text()) == []
+def test_imports_point_down() -> None:
+    violations = {path: find_violations(path, (ROOT / path).read_text()) for path in FILES}
+    assert {path: files for path, files in violations.items() if files} == {}
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """Private interfaces of Ray are used only in utils/ray_internals.py, and those of vLLM only in engines/."""
 
 import ast
+import functools
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ WEIGHT_SYNC = Path("raylm/rollouts/weight_sync.py")
 """Runs inside vLLM's worker and reads checkpoints, so it cannot be in engines/, which is in the layer of runs/."""
 
 
+@functools.cache
 def list_vllm_exports() -> set[str]:
     """Returns the names in `vllm.__all__`, without importing vLLM."""
     spec = importlib.util.find_spec("vllm")
@@ -26,7 +29,9 @@ def list_vllm_exports() -> set[str]:
 
 def list_used_names(source: str, package: str) -> set[str]:
     """Returns the dotted names of a package that a file imports, has as strings, or reaches through attributes."""
-    names = read_imports(source)
+    if not re.search(rf"\b{package}\b", source):  # parsing every file would take seconds
+        return set()
+    names = set(read_imports(source))
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute):
             names.add(ast.unparse(node))

@@ -1,4 +1,4 @@
-"""The plugins suites.py and resume.py, in small projects of their own, and the ports of test processes."""
+"""The suites.py plugin, in small projects of its own, and the ports of test processes."""
 
 import os
 import socket
@@ -39,41 +39,18 @@ SUITES = {
     "test_b.py": "import pytest\n@pytest.mark.integration\ndef test_marked(): pass",
     "test_c.py": "import pytest\ndef test_c(ray_cluster): pass\n@pytest.mark.slow\ndef test_slow(ray_cluster): pass",
 }
-UNRELIABLE = """
-import os
-from pathlib import Path
-import pytest
-
-@pytest.fixture
-def leak():
-    yield
-    assert Path("repaired").exists()
-
-@pytest.mark.parametrize("text", ["a b@c"])
-def test_passes(text): pass
-
-def test_fails(): assert Path("repaired").exists()
-
-def test_leaks(leak): pass
-
-def test_kills():
-    if not Path("repaired").exists():
-        os.killpg(0, 9)
-
-def test_last(): pass
-"""
-PARALLEL = ("-p", "xdist.plugin", "-n", "1", "--dist", "loadgroup")
 
 
-def run_pytest(folder: Path, files: dict[str, str], *options: str) -> tuple[int, list[str], str]:
-    """Returns the exit code, the tests that ran together with the starts and stops of their cluster, and the output."""
+def run_pytest(folder: Path, files: dict[str, str], *options: str) -> list[str]:
+    """Returns the tests that ran, in order, along with each start and stop of their cluster."""
     for name, code in {"conftest.py": CONFTEST, "events": "", **files}.items():
         (folder / name).write_text(code)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment |= {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.suites", "-p", "tests.resume", *options]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, process_group=0)
-    return done.returncode, (folder / "events").read_text().splitlines(), done.stdout
+    command = [sys.executable, "-m", "pytest", "-p", "tests.suites", *options]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
+    return (folder / "events").read_text().splitlines()
 
 
 @pytest.mark.parametrize(
@@ -87,7 +64,7 @@ def run_pytest(folder: Path, files: dict[str, str], *options: str) -> tuple[int,
 def test_each_test_has_one_suite_and_a_group_starts_its_cluster_once(
     tmp_path: Path, suite: str, events: list[str]
 ) -> None:
-    assert run_pytest(tmp_path, SUITES, "--suite", suite)[:2] == (0, events)
+    assert run_pytest(tmp_path, SUITES, "--suite", suite) == events
 
 
 def test_a_file_with_many_short_tests_starts_before_one_with_a_long_test(tmp_path: Path) -> None:
@@ -96,31 +73,7 @@ def test_a_file_with_many_short_tests_starts_before_one_with_a_long_test(tmp_pat
         "test_a.py": "import pytest\n@pytest.mark.timeout(30)\ndef test_long(): pass",
         "test_b.py": "import pytest\npytestmark = pytest.mark.timeout(20)\ndef test_1(): pass\ndef test_2(): pass",
     }
-    assert run_pytest(tmp_path, files)[:2] == (0, ["1", "2", "long"])
-
-
-def test_a_killed_run_resumes_with_the_tests_that_have_not_passed(tmp_path: Path) -> None:
-    """The first run has no process of pytest-xdist, whose last reports a kill could overtake."""
-    files = {"test_all.py": UNRELIABLE}
-    code, events, _ = run_pytest(tmp_path, files, "--record=passed")
-    assert (code, events) == (-9, ["passes[a b@c]", "fails", "leaks", "kills"])
-    (tmp_path / "repaired").touch()
-    code, events, output = run_pytest(tmp_path, files, "--record=passed", "--resume", *PARALLEL)
-    assert (code, events) == (0, ["fails", "leaks", "kills", "last"])
-    assert "Not run again: 1 that passed earlier" in output
-    assert run_pytest(tmp_path, files, "--record=passed", "--resume", *PARALLEL)[:2] == (0, [])
-    assert len(run_pytest(tmp_path, files, "--record=passed")[1]) == 5
-
-
-def test_a_run_of_some_tests_updates_only_their_lines(tmp_path: Path) -> None:
-    """A test that has passed, and then fails, runs again."""
-    files = {"test_all.py": UNRELIABLE}
-    (tmp_path / "repaired").touch()
-    assert run_pytest(tmp_path, files, "--record=passed")[0] == 0
-    (tmp_path / "repaired").unlink()
-    assert run_pytest(tmp_path, files, "--record=passed", "test_all.py::test_fails")[:2] == (1, ["fails"])
-    assert run_pytest(tmp_path, files, "--record=passed", "--resume", "-k", "typo")[:2] == (5, [])
-    assert run_pytest(tmp_path, files, "--record=passed", "--resume")[:2] == (1, ["fails"])
+    assert run_pytest(tmp_path, files) == ["1", "2", "long"]
 
 
 def test_a_fast_test_cannot_start_ray() -> None:
