@@ -41,11 +41,6 @@ def add(commands: Commands) -> None:
     add_overrides(plan)
     sweep = add_command(commands, "sweep", _sweep, "search for the best hyperparameters with Ray Tune")
     sweep.add_argument("config", nargs="?", help="YAML configuration of the sweep")
-    sweep.add_argument(
-        "--learning-curve",
-        action="store_true",
-        help="CONFIG is a training: measure whether it beats prompting, and whether more data would help",
-    )
     sweep.add_argument("--resume", metavar="DIR", help="resume the sweep in this folder")
     sweep.add_argument("--retry-failed", action="store_true", help="with --resume: also retry failed trials")
     sweep.add_argument(
@@ -130,16 +125,10 @@ def _sweep(options: Namespace) -> int:
     if options.dry_run and options.resume:
         raise ConfigError("--dry-run", "excludes --resume.", "Remove one of them.")
     if options.dry_run:
-        _print_outline(source, overrides, learning_curve=options.learning_curve, as_json=options.json)
+        _print_outline(source, overrides, as_json=options.json)
         return 0
     with _exit_cleanly():
-        result = raylm.sweep(
-            source,
-            overrides,
-            learning_curve=options.learning_curve,
-            resume=options.resume,
-            retry_failed=options.retry_failed,
-        )
+        result = raylm.sweep(source, overrides, resume=options.resume, retry_failed=options.retry_failed)
     all_failed = result.best is None and "failed" in result.states
     if all_failed:
         print(f"error: all trials have failed. {result.results} has the reasons.", file=sys.stderr)
@@ -150,12 +139,12 @@ def _sweep(options: Namespace) -> int:
     return 2 if all_failed else 0
 
 
-def _print_outline(source: str | None, overrides: list[str], *, learning_curve: bool, as_json: bool) -> None:
-    from raylm.tuning.learning_curve.space import load_sweep
+def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
+    from raylm.config.sweep import SweepConfig, qualify_overrides
 
     if source is None:
         raise ConfigError("sweep --dry-run", "has no configuration.", "Add a YAML file.")
-    config = load_sweep(source, overrides, learning_curve=learning_curve).config
+    config = load_config(SweepConfig, source, qualify_overrides(overrides))
     from raylm.tuning.run import outline_sweep
     from raylm.tuning.space import format_settings
 

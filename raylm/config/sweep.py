@@ -194,13 +194,9 @@ class SweepConfig(BaseConfig):
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
     dir: Location = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
-    space: Space = Field(default={}, min_length=1, validate_default=False)
+    space: Space = Field(min_length=1)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
-    whose `when` matches is used. Required, unless `learning_curve` is set."""
-    learning_curve: bool = False
-    """In place of a search, train on a quarter, a half and all of the rows, and once more with another seed. Then
-    compare these models with the base model, with and without examples in its prompt (docs/sweeps.md). `dir` is then
-    by default next to `run.dir` of the base, and every trial exports its model."""
+    whose `when` matches is used."""
     metric: Annotated[str | None, AfterValidator(refuse_former_metric)] = None
     """Metric of metrics.jsonl by which trials are compared. Default: `eval/loss` with `data.eval`, else `train/loss`,
     which is less reliable because it is the loss of a single step."""
@@ -254,12 +250,6 @@ class SweepConfig(BaseConfig):
         return [key for key, alternatives in self.space.items() if any(one.grid_search for one in alternatives)]
 
     @model_validator(mode="after")
-    def check_space(self) -> Self:
-        if not self.space and not self.learning_curve:
-            raise ValueError("space is missing. Set it in the file or as space=…")
-        return self
-
-    @model_validator(mode="after")
     def check_fixed_settings(self) -> Self:
         base = flatten_overrides(self.base) if isinstance(self.base, dict) else {}
         for key, value in (*base.items(), *self.set.items()):
@@ -282,7 +272,7 @@ class SweepConfig(BaseConfig):
     @model_validator(mode="after")
     def check_budget(self) -> Self:
         has_grid = self.search.name == "grid" or (self.search.name == "random" and self.grid_keys)
-        if not has_grid and not self.learning_curve and self.budget == BudgetConfig():
+        if not has_grid and self.budget == BudgetConfig():
             raise ValueError(f"search.name={self.search.name} needs a limit. Set budget.trials, time_s or tokens")
         return self
 

@@ -98,11 +98,6 @@ def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, Evaluat
         write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
 
 
-def read_near_duplicates(folder: Path) -> dict[str, NearDuplicates]:
-    """Returns the stored near duplicates of each task. folder: has the results of a model."""
-    return {task: entry.duplicates for task, entry in _read_stored(folder).items()}
-
-
 def summarize_without_duplicates(
     folders: Mapping[str, Path], models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
 ) -> DuplicateReport:
@@ -111,13 +106,13 @@ def summarize_without_duplicates(
     folders, models: name -> the folder with its results, and these results.
     results: those on all rows, from `summarize_results(models, metrics)`.
     """
-    stored = {model: read_near_duplicates(folder) for model, folder in folders.items()}
+    stored = {model: _read_stored(folder) for model, folder in folders.items()}
     rows = {}
     too_few = {}
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}
     for task in dict.fromkeys(result.task for result in results):
-        if by_model := {model: entries[task] for model, entries in stored.items() if task in entries}:
+        if by_model := {model: entries[task].duplicates for model, entries in stored.items() if task in entries}:
             rows[task] = by_model
         scored = [{line["id"] for line in lines[task] if "error" not in line} for lines in models.values()]
         common = set.intersection(*scored)

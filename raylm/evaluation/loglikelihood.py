@@ -166,7 +166,6 @@ class LoglikelihoodScorer:
                 sample_turns[line["id"]] = parts
         for line, (likelihood,) in zip(group_lines, self._compute_likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
-            line["is_greedy"] = line.get("is_greedy", True) and likelihood.is_greedy
         assert self._module is not None
         with autocast(self._precision, self._device):
             samples = generate_greedy_completions(

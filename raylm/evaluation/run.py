@@ -174,7 +174,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
-    names = {derive_folder_name(model): model for model in models}
+    names = {_derive_folder_name(model): model for model in models}
     if config.against and len(names) == 1:
         raise ConfigError(
             "against",
@@ -234,7 +234,7 @@ def compare_folders(
     return EvaluationResult(results, paths, str(report), collect_answers(models), unused, check, duplicates)
 
 
-def derive_folder_name(model: str) -> str:
+def _derive_folder_name(model: str) -> str:
     """Returns the name of a model's folder: `runs/tiny/export` becomes tiny, `org/model` becomes model."""
     if is_server_url(model):
         model = model.partition("#")[2]

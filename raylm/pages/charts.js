@@ -118,7 +118,7 @@ class Curves extends HTMLElement {
       const chart = this.#charts.get(panel.title)
       if (!chart?.isConnected) return
       const isNew = !chart.on
-      const traces = panel.curves.flatMap(curve => buildTraces(curve, panel.is_noisy ? weight : 0, panel.axis))
+      const traces = panel.curves.flatMap(curve => buildTraces(curve, panel.is_noisy ? weight : 0))
       const layout = buildLayout(panel, this.#range ?? [-0.01 * lastStep, 1.01 * lastStep], isLogarithmic)
       await Plotly.react(chart, traces, layout, PLOTLY_CONFIG)
       if (isNew) this.#listen(chart)
@@ -146,14 +146,13 @@ class Curves extends HTMLElement {
       else if ("xaxis.range[0]" in change) this.#zoom([change["xaxis.range[0]"], change["xaxis.range[1]"]])
     })
     chart.on("plotly_click", ({points: [point]}) => {
-      if (!point.data.meta) return  // the curve belongs to no run
       this.dispatchEvent(new CustomEvent("pickstep", {bubbles: true, detail: {run: point.data.meta, step: point.x}}))
     })
   }
 }
 
 // Returns the line of a curve, its smoothed line, and marks where it is not finite.
-function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps, values, means}}, weight, axis) {
+function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps, values, means}}, weight) {
   const color = resolveColor(`--color-${colorNumber % NUM_COLORS}`)
   const isSmoothed = weight > 0 && !is_evaluation && steps.length > 1
   const shared = {x: steps, name: escapeForPlotly(name), meta: run, legendgroup: name, mode: "lines"}
@@ -165,7 +164,7 @@ function buildTraces({name, run, color: colorNumber, is_evaluation, line: {steps
     marker: {size: is_evaluation ? 7 : 4},
     opacity: isSmoothed ? 0.4 : 1,
     showlegend: !isSmoothed,
-    hovertemplate: `%{fullData.name}<br>${axis} %{x:,}: <b>%{y:.4~g}</b><extra></extra>`,
+    hovertemplate: "%{fullData.name}<br>step %{x:,}: <b>%{y:.4~g}</b><extra></extra>",
   }]
   if (isSmoothed) {
     traces.push({...shared, y: smooth(means.length ? means : values, weight), line: {color, width: 2}, hoverinfo: "skip"})
@@ -197,7 +196,7 @@ function buildLayout(panel, range, isLogarithmic) {
     plot_bgcolor: card,
     xaxis: {
       ...axis,
-      title: {text: panel.axis, standoff: 2, font: {size: 11}},
+      title: {text: "step", standoff: 2, font: {size: 11}},
       range: [...range],
       dtick: hasFewSteps ? 1 : undefined,
       showgrid: false,

@@ -124,10 +124,9 @@ def plan(
 
 @shows_log
 def sweep(
-    config: str | Path | Mapping[str, Any] | SweepConfig | TrainConfig | None = None,
+    config: str | Path | Mapping[str, Any] | SweepConfig | None = None,
     overrides: Overrides = (),
     *,
-    learning_curve: bool = False,
     resume: str | Path | None = None,
     retry_failed: bool = False,
 ) -> SweepResult:
@@ -138,14 +137,11 @@ def sweep(
             `space`, `search` and `scheduler` accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
         overrides: Settings that replace those of `config`. Training settings apply to all trials.
             With `resume`, they may change the budget.
-        learning_curve: Measures whether fine-tuning beats prompting, and whether more data would help
-            (docs/sweeps.md#learning-curves). `config` is then a training, as for `train`.
         resume: Folder of a sweep to continue, instead of `config`.
         retry_failed: With `resume`, also continues failed trials.
 
     Returns:
         The best trial, and a table of all trials. A failed trial raises no error: `states` counts it.
-        `learning_curve` has the scores and the conclusion of a learning curve.
 
     Raises:
         ConfigError: A setting of the sweep or of its trials is invalid.
@@ -157,21 +153,22 @@ def sweep(
         result = raylm.sweep({"base": "run.yaml", "space": space, "budget.trials": 8})
         print(result.settings, result.trials_dataframe)
     """
-    from raylm.config.sweep import qualify_overrides
+    from raylm.config.sweep import SweepConfig, qualify_overrides
+    from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
-    from raylm.tuning.learning_curve.space import load_sweep
 
+    overrides = qualify_overrides(overrides)
     if resume is not None:
         from raylm.tuning.run import resume_sweep
 
         if config is not None:
             raise ConfigError("config", "excludes resume: the sweep has its configuration.", "Use overrides instead.")
-        return resume_sweep(resume, qualify_overrides(overrides), retry_failed=retry_failed)
+        return resume_sweep(resume, overrides, retry_failed=retry_failed)
     if retry_failed:
         raise ConfigError("retry_failed", "is for a sweep that is resumed.", "Set resume too, or remove retry_failed.")
     if config is None:
         raise ConfigError("sweep", "has neither a configuration nor a folder to resume.", "Set config or resume.")
-    loaded = load_sweep(config, overrides, learning_curve=learning_curve)
+    loaded = load_with_objects(SweepConfig, config, overrides)
     from raylm.tuning.run import copy_into_sweep, run_sweep
 
     source = str(config) if isinstance(config, str | Path) else ""

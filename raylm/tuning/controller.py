@@ -226,8 +226,7 @@ class SweepController:
             is_kept = self.config.keep == "all" or (best is not None and best[0] is trial)
             if trial.state in ("finished", "stopped") and not is_kept:
                 run = RunDir(self.trial_dir(trial.number))
-                if not self.config.learning_curve:  # which scores the exports of all trials
-                    shutil.rmtree(run.export, ignore_errors=True)  # it was the best one before the sweep was resumed
+                shutil.rmtree(run.export, ignore_errors=True)  # it was the best one before the sweep was resumed
                 for path in list_checkpoints(run.checkpoints):
                     remove_checkpoint(path)
 

@@ -18,8 +18,6 @@ from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.journal import SweepState, Trial, TrialReport
-from raylm.tuning.learning_curve.conclusion import LearningCurve
-from raylm.tuning.learning_curve.report import CurveView
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
@@ -51,8 +49,6 @@ class SweepResult(ReadableResult):
     results: path of results.csv.
     interrupted: whether a signal stopped the sweep.
     seconds: wall time of this attempt.
-    learning_curve: the scores of all models and the conclusion, if the sweep is a learning curve.
-    report: path of the page with its table and its chart.
 
     Example:
         result = raylm.sweep("sweep.yaml")
@@ -72,8 +68,6 @@ class SweepResult(ReadableResult):
     results: str
     interrupted: bool
     seconds: float
-    learning_curve: LearningCurve | None = None
-    report: str | None = None
 
     @property
     def trials_dataframe(self) -> "pd.DataFrame":
@@ -86,11 +80,7 @@ class SweepResult(ReadableResult):
     def __str__(self) -> str:
         states = ", ".join(f"{count} {state}" for state, count in self.states.items())
         rows = [("sweep", self.sweep_dir), ("trials", states), ("results", self.results)]
-        if self.report:
-            rows.append(("report", self.report))
-        if self.best is not None and self.learning_curve:
-            rows.append(("best", f"trial {self.best}, by {self.metric}"))
-        elif self.best is not None:
+        if self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
             rows.append(("train it again", f"raylm train {self.best_config}"))
@@ -98,8 +88,6 @@ class SweepResult(ReadableResult):
             rows.append(("serve it", f"raylm serve {self.export_dir}"))
         if self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
-        if self.learning_curve:
-            return f"{format_labeled(rows)}\n\n{CurveView(self.learning_curve)}"
         return format_labeled(rows)
 
 
@@ -156,8 +144,6 @@ def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -
     except CheckpointError as error:
         logger.warning("%s", error)
         return _BestFiles(str(path))
-    if trial_configs.config.learning_curve:  # the trial has exported the model that is scored
-        return _BestFiles(str(path), checkpoint, str(run.export) if run.export.is_dir() else None)
     if not trial_configs.config.export_best:
         return _BestFiles(str(path), checkpoint)
     export = subprocess.run(  # a separate process releases its memory, and has no progress bars

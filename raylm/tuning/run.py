@@ -3,9 +3,9 @@
 import logging
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import chdir, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,12 +17,9 @@ from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objec
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
-from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.controller import SweepController
 from raylm.tuning.functions import check_functions, has_same_training
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
-from raylm.tuning.learning_curve.conclusion import conclude
-from raylm.tuning.learning_curve.report import write_curve
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
@@ -253,8 +250,6 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
 
                 warn_if_stop_is_short()
                 data = _prepare_datasets(trial_configs, checked.configs, scratch)
-                if config.learning_curve:
-                    _store_curve_rows(checked, data, journal.state)
                 with (
                     closing(controller),
                     on_first_signal(controller.interrupt),
@@ -264,33 +259,9 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
             else:
                 logger.info("there are no more trials to run")
         result = finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
-        if config.learning_curve:
-            result = _add_learning_curve(result, checked, journal.state, started)
     if controller.error is not None:  # after the results, which are those of the trials so far
         raise controller.error
     return result
-
-
-def _store_curve_rows(checked: _CheckedSweep, data: Mapping[str, "PreparedData"], state: SweepState) -> None:
-    """Stores the held-out rows of a learning curve. data: the result of `_prepare_datasets`."""
-    from raylm.tuning.learning_curve.held_out import store_rows
-
-    trials = [checked.trial_configs.resolve(config) for config in checked.configs]
-    parts = [data[compute_data_key(trial.config)] for trial in trials]
-    store_rows(checked.trial_configs.sweep_dir, trials[-1], parts, has_trials=bool(state.trials))
-
-
-def _add_learning_curve(result: SweepResult, checked: _CheckedSweep, state: SweepState, started: float) -> SweepResult:
-    """Scores the models of a learning curve, unless the sweep was interrupted, and writes its report."""
-    from raylm.tuning.learning_curve.scores import measure_models
-
-    sweep_dir = checked.trial_configs.sweep_dir
-    training = make_inputs_absolute(checked.configs[0])
-    if not result.interrupted:
-        logger.info("scoring the models; after an interruption, continue with raylm sweep --resume %s", sweep_dir)
-    curve = conclude(measure_models(sweep_dir, training, state, may_score=not result.interrupted))
-    report = write_curve(sweep_dir, curve)
-    return replace(result, learning_curve=curve, report=str(report), seconds=round(time.monotonic() - started, 1))
 
 
 def _prepare_datasets(

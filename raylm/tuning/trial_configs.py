@@ -103,10 +103,8 @@ class TrialConfigs:
                 if key in MANAGED_SETTINGS and where in ("set", "space"):
                     raise ConfigError(f"{where}.{key}", "is set by the sweep.", "Remove it.")
         for key in config.space.keys() & config.set.keys():
-            if not config.learning_curve:  # its space is derived from these values
-                raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
-        resume = self._base.get("training.resume")
-        if resume is not None and not (config.learning_curve and resume == "auto"):  # its base is any training file
+            raise ConfigError(f"set.{key}", "is also in the space.", "Remove one of them.")
+        if self._base.get("training.resume") is not None:
             problem = "is not supported in a sweep, whose trials start from scratch."
             raise ConfigError(f"{self._base_name}: training.resume", problem, "Remove it.")
         for key, alternatives in config.space.items():
@@ -160,7 +158,7 @@ class TrialConfigs:
             "run.dir": str(self.trial_dir(number)),
             "run.storage_path": None,
             "run.overwrite": False,
-            "export.enabled": self.config.learning_curve,
+            "export.enabled": False,
             # One mirror per trial, because a mirror holds the checkpoints of one run only.
             "checkpoint.mirror": merged.checkpoint.mirror and join_url(merged.checkpoint.mirror, f"{number:04d}"),
             "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,

@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.load import load_config
-from raylm.config.sweep import SweepConfig
+from raylm.config.load import load_config, to_yaml
+from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.optim.registry import OPTIMIZERS
-from raylm.tuning.run import outline_sweep
-from raylm.tuning.trial_configs import TrialConfigs, inline_base
+from raylm.tuning.run import _prepare_datasets, outline_sweep
+from raylm.tuning.trial_configs import TrialConfigs, compute_data_key, inline_base
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
-TRIALS = {"dpo": 9, "grpo": 6, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 46}
+TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 46}
 
 
 DATA = {"dpo": "brief", "grpo": "words"}
@@ -51,3 +51,30 @@ def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates
         assert low <= point["optimizer.learning_rate"] <= high
+
+
+def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(tiny: Path, tmp_path: Path) -> None:
+    base = {
+        "model": {"path": str(tiny)},
+        "data": {"train": str(ROOT / "examples/data/identity.json"), "eval_ratio": 0.1, "max_seq_len": 512},
+        "training": {"num_epochs": 2, "evals_per_epoch": 1, "early_stopping_patience": 1},
+    }
+    (tmp_path / "run.yaml").write_text(to_yaml(base))
+    overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json"]
+    config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", qualify_overrides(overrides))
+    trial_configs = TrialConfigs(config, tmp_path / "sweep")
+    trials = trial_configs.check()
+    assert config.scheduler.name == "none"
+    assert {trial.training.early_stopping_patience for trial in trials} == {None}
+
+    datasets = _prepare_datasets(trial_configs, trials, tmp_path / "scratch")
+    validation_digests = set()
+    trained = {}
+    for trial in trials:
+        data = datasets[compute_data_key(trial_configs.resolve(trial).config)]
+        assert data.evaluation
+        validation_digests.add(data.evaluation[0].compute_digest())
+        trained[trial.data.train_ratio, trial.run.seed] = set(data.table.stored["index"].to_pylist())
+    assert len(validation_digests) == 1
+    assert all(trained[0.25, seed] < trained[0.5, seed] < trained[1, seed] for seed in (0, 1, 2))
+    assert trained[0.5, 0] != trained[0.5, 1]

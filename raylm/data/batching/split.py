@@ -19,7 +19,7 @@ from raylm.utils.files import write_atomically
 
 ORIGIN = "origin"
 """Key of a stored evaluation row with its HeldOutOrigin."""
-MAX_STORED_SEQUENCES = 1000
+_MAX_STORED_SEQUENCES = 1000
 _ENOUGH_ROWS = 10_000
 """Number of evaluation rows above which a window gives no more than its own part."""
 
@@ -101,18 +101,17 @@ def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
     return is_selected
 
 
-def write_held_out(table: TokenTable, file: Path, data_digest: str | None) -> None:
-    """Writes at most MAX_STORED_SEQUENCES sequences as JSON Lines with tokens and labels, which `data` accepts.
+def write_held_out(table: TokenTable, file: Path, data_digest: str) -> None:
+    """Writes at most _MAX_STORED_SEQUENCES sequences as JSON Lines with tokens and labels, which `data` accepts.
 
-    data_digest: `digest_pieces` of the training data, or None if the rows are from other data.
+    data_digest: `digest_pieces` of the training data.
     """
-    count = min(len(table.rows), MAX_STORED_SEQUENCES)
+    count = min(len(table.rows), _MAX_STORED_SEQUENCES)
     sequences = gather_sequences(table, np.linspace(0, len(table.rows) - 1, count).astype(int))
     lines = []
     for ids, mask, position in zip(sequences.input_ids, sequences.loss_masks, sequences.rows, strict=True):
-        row = {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist()}
-        if data_digest:
-            row[ORIGIN] = str(HeldOutOrigin(data_digest[:16], int(position["file"]), int(position["index"])))
+        origin = HeldOutOrigin(data_digest[:16], int(position["file"]), int(position["index"]))
+        row = {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist(), ORIGIN: str(origin)}
         lines.append(json.dumps(row) + "\n")
     text = "".join(lines)
     if not file.is_file() or file.read_text() != text:  # `raylm evaluate` would take a new file for other data

@@ -51,12 +51,11 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A chart. is_noisy: whether smoothing applies to it. axis: what the steps of its lines count."""
+    """A chart. is_noisy: whether smoothing applies to it."""
 
     title: str
     is_noisy: bool
     curves: list[Curve]
-    axis: str = "step"
 
 
 def read_series(run_dir: Path) -> dict[str, Series]:

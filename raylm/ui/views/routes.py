@@ -20,7 +20,6 @@ from raylm.runs.reports.listing import compare_runs
 from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import MARKER
-from raylm.tuning.learning_curve.report import read_curve
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
@@ -118,10 +117,7 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.get("/sweep")
     def show_sweep(name: str) -> str:
-        curve = read_curve(catalog.locate("sweep", name))
-        return render(
-            "ui/views/sweep.html.jinja", sweep=read_sweep(catalog, name), curve=curve, max_runs=MAX_COMPARED_RUNS
-        )
+        return render("ui/views/sweep.html.jinja", sweep=read_sweep(catalog, name), max_runs=MAX_COMPARED_RUNS)
 
     @router.get("/evaluation")
     def show_evaluation(name: str) -> str:

@@ -7,14 +7,20 @@ import pyarrow as pa
 import pytest
 
 from raylm.config.data import DataConfig
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.data.batching.split import select_held_out
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
+from raylm.training.datasets import open_reader, prepare_data, select_training_rows
+from raylm.training.fingerprint import compute_settings_fingerprint
+from raylm.training.resolve import resolve
 from tests.data.support import chat
 
 DIGESTS = np.random.default_rng(1).integers(2**63, size=1000).astype(np.uint64)
 ROWS = np.arange(1000)
+Rows = set[tuple[int, int]]
 
 
 def _table(rows: np.ndarray, digests: np.ndarray, prompts: np.ndarray | None = None) -> TokenTable:
@@ -123,3 +129,53 @@ def test_a_window_without_rows_has_no_evaluation_rows() -> None:
     empty = _table(ROWS[:0], DIGESTS[:0])
     assert not select_held_out(empty, 0.1, seed=0).find(_table(ROWS, DIGESTS)).any()
     assert select_held_out(_table(ROWS, DIGESTS), 0.1, seed=0).find(empty).tolist() == []
+
+
+def _list_rows(config: TrainConfig, folder: Path) -> tuple[Rows, Rows]:
+    """Returns file and index of the training rows of all windows, and of the held-out rows."""
+    data = prepare_data(resolve(config), folder, folder / "scratch")
+    reader = open_reader(config, data.dataset)
+    later = range(1, len(data.dataset.windows))
+    tables = [data.table, *(select_training_rows(config, *reader.read(number), data.held_out)[0] for number in later)]
+    assert data.evaluation
+    trained = {(row["file"], row["index"]) for table in tables for row in table.stored.to_pylist()}
+    return trained, {(row["file"], row["index"]) for row in data.evaluation[0].stored.to_pylist()}
+
+
+@pytest.mark.parametrize("window_bytes", [2**20, 3000])
+def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
+    tiny_model_dir: Path, tmp_path: Path, window_bytes: int
+) -> None:
+    files = []
+    for name, size in {"large": 200, "small": 40}.items():
+        path = tmp_path / f"{name}.jsonl"
+        path.write_text("".join(json.dumps({"prompt": f"{name} {n}", "response": "a"}) + "\n" for n in range(size)))
+        files.append(str(path))
+    training = {
+        "model.path": str(tiny_model_dir),
+        "data": {"train": files, "eval_ratio": 0.1, "sample": 0.9, "window_bytes": window_bytes},
+        "run": {"dir": str(tmp_path / "run"), "seed": 3},
+        "training.max_steps": 99,
+    }
+    variants = [{"data.train_ratio": 0.25}, {"data.train_ratio": 0.5}, {"run.seed": 4, "data.split_seed": 3}]
+    full, held_out = _list_rows(load_config(TrainConfig, training), tmp_path)
+    parts = [_list_rows(load_config(TrainConfig, training, overrides), tmp_path) for overrides in variants]
+    quarter, half, reseeded = (rows for rows, _ in parts)
+    assert quarter < half < full == reseeded
+    assert all(rows == held_out for _, rows in parts)
+    assert held_out.isdisjoint(full)
+    for file in (0, 1):
+        counts = [sum(row_file == file for row_file, _ in rows) for rows in (quarter, half, full)]
+        assert counts[:2] == pytest.approx([counts[2] / 4, counts[2] / 2], abs=2)
+    assert _list_rows(load_config(TrainConfig, training, {"run.seed": 4}), tmp_path)[1] != held_out
+
+
+def test_only_a_changed_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
+    training = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl"}
+    plain = compute_settings_fingerprint(load_config(TrainConfig, training))["data"]
+    changed = load_config(TrainConfig, training, {"data.train_ratio": 0.5, "data.split_seed": 0})
+    assert compute_settings_fingerprint(changed)["data"].items() - plain.items() == {
+        ("train_ratio", 0.5),
+        ("split_seed", 0),
+    }
+    assert plain.keys().isdisjoint(("train_ratio", "split_seed"))

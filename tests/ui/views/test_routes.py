@@ -5,7 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from raylm.tuning.learning_curve.conclusion import conclude
+from raylm.tuning.learning_curve.report import write_curve
 from starlette.testclient import TestClient
+from tests.tuning.learning_curve.support import with_accuracies
 
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
@@ -13,13 +16,10 @@ from raylm.evaluation.run import compare_folders
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.journal import Journal
-from raylm.tuning.learning_curve.conclusion import conclude
-from raylm.tuning.learning_curve.report import write_curve
 from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
 from tests.evaluation.support import store_duplicates
 from tests.pages.parsing import NASTY, Page
-from tests.tuning.learning_curve.support import with_accuracies
 from tests.ui.folders import write_run
 
 

@@ -1,0 +1,15 @@
+# yaml-language-server: $schema=../raylm/schemas/sweep.json
+# Would more data help? Trains on a quarter, half and all of the data, with three seeds each. See
+# docs/sweeps.md#learning-curves for how to read the results.
+base: examples/methods/lora.yaml
+set:
+  # A fixed validation set: data.eval_ratio would hold out different examples for each seed.
+  data.eval: examples/data/identity_eval.json
+  data.eval_ratio: null
+  training.early_stopping_patience: null
+dir: runs/sweeps/learning_curve
+space:
+  data.train_ratio: {choice: [0.25, 0.5, 1.0]}
+  run.seed: {choice: [0, 1, 2]}
+search: grid
+scheduler: none  # ASHA would stop the trials with less data early
