@@ -1,6 +1,6 @@
 """Measures speculative decoding on SmolLM2-135M.
 
-The methods are n-gram for edits of a text and, with --draft, a distilled draft model.
+The methods are n-gram for edits of a text and, with --draft, a draft model.
 
 The servers have the engine arguments of `raylm serve`. All run at the same time, but only one gets requests. A round
 measures the same requests without speculation, with each kind of speculation, and without it again. Ratios are relative
@@ -9,7 +9,7 @@ Prefix caching is disabled, so that repeated texts need the same time. The scrip
 object.
 
     python benchmarks/speculation.py --quick
-    python benchmarks/speculation.py --draft runs/draft        # a draft from raylm distill-draft
+    python benchmarks/speculation.py --draft runs/draft/export
 """
 
 import argparse
@@ -30,11 +30,11 @@ from typing import Any, Literal
 
 import httpx
 import torch
+from prometheus_client.parser import text_string_to_metric_families
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.config.serving import ServeConfig
 from raylm.config.speculative import SpeculationConfig
-from raylm.engines.acceptance_rate import compute_acceptance, parse_draft_counts
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.serving.engine_args import build_vllm_argv
@@ -48,6 +48,7 @@ KINDS: Mapping[str, Mapping[str, Any]] = {
     "ngram": {"method": "ngram"},
     "ngram, always": {"method": "ngram", "off_above": None},
 }
+_COUNTER_PREFIX = "vllm:spec_decode_num_"
 _TEXTS = (
     "The old lighthouse stood at the end of the harbour wall, where the wind never rested. Every evening the keeper "
     "climbed the narrow stairs with a lamp in one hand and a loaf of bread in the other. He liked to watch the fishing "
@@ -125,6 +126,35 @@ def server(config: ServeConfig) -> Iterator[str]:
     variables = make_replica_environment(config, on_cpu=True)
     with tempfile.TemporaryDirectory() as folder, bare_server(words, variables, Path(folder) / "log") as url:
         yield url
+
+
+def parse_draft_counts(text: str) -> Counter[str]:
+    """Returns the numbers of `drafts`, `draft_tokens` and `accepted_tokens`, summed over all engines.
+
+    text: the response from /metrics.
+    """
+    counts = Counter[str]()
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            if sample.name.startswith(_COUNTER_PREFIX) and sample.name.endswith("_total"):
+                counts[sample.name.removeprefix(_COUNTER_PREFIX).removesuffix("_total")] += int(sample.value)
+    return counts
+
+
+def compute_acceptance(counts: Counter[str]) -> dict[str, float | None]:
+    """Returns two metrics, which are None if no tokens were drafted.
+
+    acceptance_rate: fraction of the drafted tokens that the target model has accepted.
+    mean_accepted_length: mean number of tokens of a step with drafted tokens, including the target model's own token.
+    """
+    num_accepted = counts["accepted_tokens"]
+    num_drafts = counts["drafts"]
+    if not num_drafts:
+        return {"acceptance_rate": None, "mean_accepted_length": None}
+    return {
+        "acceptance_rate": round(num_accepted / counts["draft_tokens"], 4),
+        "mean_accepted_length": round(1 + num_accepted / num_drafts, 3),
+    }
 
 
 def compare(urls: Mapping[str, str], *, concurrency: int, rounds: int, max_tokens: int) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from raylm.errors import (
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
 from raylm.sdk.serving import delete_records, deploy, serve, serve_ui, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
-from raylm.sdk.weights import distill_draft, export_gguf, extend_vocabulary, merge_adapter, push_to_hub, quantize
+from raylm.sdk.weights import export_gguf, extend_vocabulary, merge_adapter, push_to_hub, quantize
 from raylm.version import __version__
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raylm.config.search_space import DimensionConfig
     from raylm.config.serving import LimitsConfig, ModelArgs, ServeConfig
     from raylm.config.shared import ClusterConfig, ModelConfig, RopeConfig, RunConfig
-    from raylm.config.speculative import DistillDraftConfig, SpeculationConfig
+    from raylm.config.speculative import SpeculationConfig
     from raylm.config.sweep import BudgetConfig, ResourcesConfig, SchedulerConfig, SearchConfig, SweepConfig
     from raylm.config.train import TrainConfig
     from raylm.config.trainer import (
@@ -70,7 +70,6 @@ if TYPE_CHECKING:
     from raylm.training.session import Session
     from raylm.tuning.results import SweepResult
     from raylm.ui.server.run import UiEndpoint
-    from raylm.weights.draft_training import DistillResult
     from raylm.weights.gguf_export import GgufResult
     from raylm.weights.merge import MergeResult
     from raylm.weights.quantization.quantize import QuantizeResult
@@ -90,8 +89,6 @@ __all__ = [
     "DeletedRecords",
     "Deployment",
     "DimensionConfig",
-    "DistillDraftConfig",
-    "DistillResult",
     "Endpoint",
     "EvalSourceConfig",
     "EvaluateConfig",
@@ -157,7 +154,6 @@ __all__ = [
     "connect",
     "delete_records",
     "deploy",
-    "distill_draft",
     "evaluate",
     "explain",
     "export",
@@ -189,7 +185,7 @@ _CLASSES = {
     "raylm.config.search_space": ["DimensionConfig"],
     "raylm.config.serving": ["LimitsConfig", "ModelArgs", "ServeConfig"],
     "raylm.config.shared": ["ClusterConfig", "ModelConfig", "RopeConfig", "RunConfig"],
-    "raylm.config.speculative": ["DistillDraftConfig", "SpeculationConfig"],
+    "raylm.config.speculative": ["SpeculationConfig"],
     "raylm.config.sweep": ["BudgetConfig", "ResourcesConfig", "SchedulerConfig", "SearchConfig", "SweepConfig"],
     "raylm.config.train": ["TrainConfig"],
     "raylm.config.trainer": [
@@ -223,7 +219,6 @@ _CLASSES = {
     "raylm.training.session": ["Session"],
     "raylm.tuning.results": ["SweepResult"],
     "raylm.ui.server.run": ["UiEndpoint"],
-    "raylm.weights.draft_training": ["DistillResult"],
     "raylm.weights.gguf_export": ["GgufResult"],
     "raylm.weights.merge": ["MergeResult"],
     "raylm.weights.quantization.quantize": ["QuantizeResult"],

@@ -34,7 +34,6 @@ LIGHT = [
     ["sweep", "--help"],
     ["sweep", "no-such.yaml"],
     ["vocab", "extend", "--help"],
-    ["distill-draft", "m", "--data", "d", "--output", "o", "--layers", "0,x"],
     ["export", "no-such-run", "--step", "best"],
     ["optim", "list"],
     ["evaluate", "m", "taks=x"],

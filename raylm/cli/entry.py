@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 
 import raylm
-from raylm.cli import data, draft, evaluation, inference, runs, serving, training, ui, weights
+from raylm.cli import data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import find_class
 from raylm.errors import RaylmError, suggest_name
 from raylm.utils.display import make_log_formatter
@@ -28,7 +28,6 @@ _COMMANDS = (
     ui.add,
     inference.add,
     evaluation.add,
-    draft.add_distillation,
     data.add,
     weights.add_vocabulary,
     weights.add_optimizers,

@@ -21,7 +21,6 @@ from raylm.config.migration import describe_renaming, find_renamed_key
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS, WORKER_PLACEMENT_KEYS, NodeSelectionConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
-from raylm.config.speculative import DistillDraftConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
@@ -37,7 +36,6 @@ COMMAND_CONFIGS: dict[str, type[BaseConfig]] = {
     "score": ScoreConfig,
     "evaluate": EvaluateConfig,
     "judge": JudgeConfig,
-    "distill-draft": DistillDraftConfig,
     "vocab extend": VocabularyConfig,
 }
 """Command -> its configuration."""

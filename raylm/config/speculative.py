@@ -1,4 +1,4 @@
-"""Speculative decoding: the table of methods, the `speculation` section of servers, and `raylm distill-draft`."""
+"""Speculative decoding: the table of methods and the `speculation` section of servers."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, NamedTuple, Self
@@ -6,8 +6,6 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 from pydantic import Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import Sources
-from raylm.config.placement import ActorPlacementConfig
 from raylm.errors import suggest_name
 
 MAX_SPECULATIVE_TOKENS = 128
@@ -27,7 +25,7 @@ class SpeculationSpec(NamedTuple):
 SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
     # Copies what followed the same words earlier in the request. arXiv:2304.04487; vLLM's prompt lookup.
     "ngram": SpeculationSpec(6),
-    # A small model with the target's vocabulary proposes (raylm distill-draft makes one). arXiv:2211.17192.
+    # A small model with the target's vocabulary proposes. arXiv:2211.17192.
     "draft_model": SpeculationSpec(4, needs_model=True),
     # A head over the target's last hidden states proposes. arXiv:2401.15077.
     "eagle": SpeculationSpec(3, needs_model=True),
@@ -117,48 +115,3 @@ class SpeculationConfig(BaseConfig):
                 [limit + 1, limit + 1, 0],
             ]
         return settings
-
-
-class DistillDraftConfig(ActorPlacementConfig):
-    """Configuration of `raylm distill-draft`, which trains a draft model for speculative decoding.
-
-    Example:
-        data = (raylm.SourceConfig(path="prompts.jsonl"),)
-        config = raylm.DistillDraftConfig(model="runs/mine", data=data, output="draft")
-    """
-
-    model: Location = Field(min_length=1)
-    """Target model: hub id, folder or GGUF file."""
-    data: Sources = Field(min_length=1)
-    """Datasets with prompts. The target model generates a completion after the last user message of each row, and the
-    draft model is trained on them."""
-    output: Location = Field(min_length=1)
-    """Folder for the draft model. It must not exist, or be empty."""
-    num_layers: Annotated[int, Field(ge=1)] | None = None
-    """Number of decoder blocks to copy, evenly spaced from the first to the last. Default: an eighth of them."""
-    max_tokens: int = Field(default=256, ge=1)
-    """Maximum length of a completion in tokens."""
-    temperature: float = Field(default=0.0, ge=0)
-    """Sampling temperature of the completions; 0 is greedy."""
-    steps: int = Field(default=300, ge=1)
-    """Optimizer steps."""
-    learning_rate: float = Field(default=5e-4, gt=0)
-    """Peak learning rate."""
-    train: dict[str, Any] = {}
-    """Further settings of `raylm train`, such as `training.global_batch_size`. They take precedence."""
-    num_speculative_tokens: int = Field(default=4, ge=1, le=128)
-    """Tokens that the draft model proposes per step when its acceptance rate is measured."""
-    eval_rows: int = Field(default=16, ge=1)
-    """Number of rows, taken from the end, that are held out to measure the acceptance rate."""
-    max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and completion in tokens. Default: the model's own."""
-    dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
-    """Data type of the engines, as in `raylm generate`."""
-    kv_cache_gib: float = Field(default=1.0, gt=0)
-    """Size of the KV cache in GiB on a machine without GPU."""
-    num_replicas: int = Field(default=1, ge=1)
-    """Number of engines that generate in parallel."""
-    seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed of sampling, training and new weights."""
-    cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""

@@ -141,7 +141,7 @@ def _vocabularies_differ_in_length(
                 _WHERE,
                 f"{name} has a different vocabulary than {target}: {len(conflicts)} ids differ, for example {first}, "
                 f"which is {draft_vocab[first]!r} in the draft and {target_vocab[first]!r} in the model.",
-                "Use a draft with the model's tokenizer. raylm distill-draft makes one.",
+                "Use a draft with the model's tokenizer, such as a smaller model from the same family.",
             )
     draft_size = _get_text_config(draft_config).get("vocab_size")
     target_size = _get_text_config(target_config).get("vocab_size")

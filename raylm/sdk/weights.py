@@ -11,9 +11,7 @@ from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
-    from raylm.config.speculative import DistillDraftConfig
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.weights.draft_training import DistillResult
     from raylm.weights.gguf_export import GgufResult
     from raylm.weights.merge import MergeResult
     from raylm.weights.quantization.quantize import QuantizeResult
@@ -158,35 +156,3 @@ def extend_vocabulary(
     loaded.check_without_rows(check_extension)
     with copy_temporarily(loaded) as copied:
         return run_extension(copied)
-
-
-@shows_log
-def distill_draft(
-    config: str | Path | Mapping[str, Any] | DistillDraftConfig, overrides: Overrides = ()
-) -> DistillResult:
-    """Trains a draft model for speculative decoding on the completions of a model, and measures the speed-up.
-
-    Args:
-        config: A YAML file, a mapping or a `DistillDraftConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that replace those of `config`, as in `train`.
-
-    Returns:
-        The folder of the draft, its acceptance rate and the speed-up.
-
-    Raises:
-        RaylmError: As for `generate` and `train`.
-
-    Example:
-        result = raylm.distill_draft({"model": "runs/mine", "data": "prompts.jsonl", "output": "draft"})
-        print(result.speed_up)
-    """
-    from raylm.config.speculative import DistillDraftConfig
-    from raylm.data.sources.copies import copy_for_results
-    from raylm.data.sources.objects import load_with_objects
-
-    loaded = load_with_objects(DistillDraftConfig, config, overrides)
-    from raylm.weights.draft_training import check_distillation, locate_completions, run_distillation
-
-    loaded.check_without_rows(check_distillation)
-    with copy_for_results(loaded, locate_completions(loaded.config)) as copied:
-        return run_distillation(copied)

@@ -1,1 +1,1 @@
-"""Commands on the weights of a model: LoRA merging, quantization, GGUF, hub uploads, new tokens and draft models."""
+"""Commands on the weights of a model: LoRA merging, quantization, GGUF, hub uploads and new tokens."""

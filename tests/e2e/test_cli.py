@@ -63,7 +63,6 @@ def test_version_and_help(run_here: Run) -> None:
         ["generate"],
         ["evaluate"],
         ["judge"],
-        ["distill-draft"],
         ["data", "preview"],
         ["config", "show"],
         ["vocab", "extend"],

@@ -13,11 +13,8 @@ from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.models.attention.ulysses import check_heads
-from raylm.models.load import load_as_stored, load_model, load_model_config, select_attention
-from raylm.models.sizes import list_head_dims
+from raylm.models.load import load_model, load_model_config, select_attention
 from raylm.objectives.module import LossModule, try_shared_prompts
-from raylm.weights.draft_model import check_separable_layers, keep_layers
-from tests.published import build_published
 from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -84,16 +81,3 @@ def test_scaled_positions_are_refused(published: Published) -> None:
     config = ModelConfig(path=str(published("gemma4_e")), rope=RopeConfig(type="ntk", factor=2))
     with pytest.raises(ModelError, match="different rotary positions for each kind of layer"):
         load_model_config(config)
-
-
-def test_a_draft_keeps_the_head_sizes_of_its_layers(published: Published, tmp_path: Path) -> None:
-    kinds = 2 * ["sliding_attention", "full_attention"]
-    folder = build_published("gemma4_moe", tmp_path / "target", num_hidden_layers=4, layer_types=kinds)
-    target = load_as_stored(ModelConfig(path=str(folder)))
-    check_separable_layers(target.config, "target")
-    keep_layers(target, (0, 2, 3)).save_pretrained(tmp_path / "draft")
-    draft = load_as_stored(ModelConfig(path=str(tmp_path / "draft")))
-    small, large = list_head_dims(target.config)
-    assert [layer.self_attn.head_dim for layer in draft.get_decoder().layers] == [small, small, large]
-    with pytest.raises(ModelError, match="share keys and values"):
-        check_separable_layers(load_model_config(ModelConfig(path=str(published("gemma4_e")))), "target")

@@ -91,7 +91,7 @@ def test_a_search_space_refuses_objects(space: dict[str, Any]) -> None:
         raylm.sweep({"base": BASE, "space": space, "search": "grid"})
 
 
-@pytest.mark.parametrize("command", ["train", "plan", "sweep", "generate", "score", "evaluate", "distill", "extend"])
+@pytest.mark.parametrize("command", ["train", "plan", "sweep", "generate", "score", "evaluate", "extend"])
 def test_a_missing_model_is_found_before_a_row_is_read(command: str, tmp_path: Path) -> None:
     def fail() -> Any:
         yield pytest.fail("The dataset was executed.")
@@ -109,7 +109,6 @@ def test_a_missing_model_is_found_before_a_row_is_read(command: str, tmp_path: P
         "generate": lambda: raylm.generate(inference),
         "score": lambda: raylm.score(inference),
         "evaluate": lambda: raylm.evaluate(inference),
-        "distill": lambda: raylm.distill_draft(inference),
         "extend": lambda: raylm.extend_vocabulary({"model": model, "corpus": rows, "size": 1, "output": output}),
     }
     with pytest.raises(RaylmError, match="no-such-model"):

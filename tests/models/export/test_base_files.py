@@ -24,7 +24,6 @@ from raylm.models.export.save import export_model
 from raylm.models.folder import read_json
 from raylm.models.load import load_model
 from raylm.models.weight_files import find_weight_files
-from raylm.weights.draft_model import keep_layers
 from raylm.weights.gguf_writer import write_gguf
 from tests.gentle import LORA, build_bf16_model, load, train_and_export
 from tests.published import FORMS, Published, build_published, compare_with_base, read_tensors, store_as
@@ -297,13 +296,6 @@ def test_new_tokens_keep_an_mtp_layer_unless_it_has_its_own_embeddings(
             assert differences == {}
             assert read_json(output / "config.json")["text_config"]["mtp_num_hidden_layers"] == 1
     assert list_warnings(caplog) == []
-
-
-def test_a_draft_model_counts_no_mtp_layer(small_glm: Path, tmp_path: Path) -> None:
-    model = load_model(ModelConfig(path=str(small_glm)), CPU)
-    keep_layers(model, [0, 2]).config.save_pretrained(tmp_path)
-    assert_mtp_is_refused(tmp_path)
-    assert model.config.num_nextn_predict_layers == 1
 
 
 def test_a_gguf_file_has_no_copied_tensor(tmp_path: Path) -> None:
