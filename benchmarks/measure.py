@@ -1,7 +1,7 @@
 """Runs benchmarks, and writes docs/benchmarks.md from their results.
 
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
-    python benchmarks/measure.py guard_cost resume      these; the page keeps the results of the others
+    python benchmarks/measure.py tokenizing resume      these; the page keeps the results of the others
     python benchmarks/measure.py --write                only the page
 
 Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
@@ -48,32 +48,21 @@ RUNS = {
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
-    "distillation": "--tasks sums --methods untrained,online_distill,sft --seconds 180",
-    "expert_adapters": "DATA/gsm8k_train_alpaca_format.json attention,2/4,2/32,16/32 attention,2/4,2/32,16/32 --cpus 1",
-    "optimizer_step": "--rounds 2",
-    "long_context": "--times 2 --types none,ntk",
     "sequence_parallel": "",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
     "gpus_needed": "",
-    "single_worker": "--rounds 1",
     "resume": "--steps 1",
     "cluster": "",
-    "near_duplicates": "--rounds 1",
     "data_pipeline": "",
-    "vocabulary": "",
     "sweep_overhead": "--trials 6 --bare 1 --peer 2 --only overhead",
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
-    "generate_overhead": "--rows 200 --rounds 1",
     "serve_scale": "--quick",
-    "guard_cost": "",
-    "request_drift": "",
-    "open_charts": "",
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
-OPTIONAL_DATA = ("sft_throughput", "alignment_vs_trl", "lisa_memory", "tokenizing", "vocabulary")
+OPTIONAL_DATA = ("sft_throughput", "alignment_vs_trl", "lisa_memory", "tokenizing")
 """Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
 MARGIN = 1.05
 """Without it, equal sides would have a winner in a quarter of all comparisons of three rounds."""

@@ -17,17 +17,17 @@ def iterate_texts(sources: Sequence[SourceConfig]) -> Iterator[str]:
     for file_row in iterate_rows(sources, {}):
         if file_row.row is None:
             raise DataError(file_row.where, file_row.problem)
-        yield from extract_texts(file_row.row.value)
+        yield from _extract_texts(file_row.row.value)
 
 
-def extract_texts(value: Any) -> Iterator[str]:
+def _extract_texts(value: Any) -> Iterator[str]:
     """Yields the texts in the value of a parsed row."""
     if isinstance(value, str):
         text = value.replace(IMAGE_MARK, "")
         if text:
             yield text
     elif isinstance(value, dict):
-        yield from extract_texts([value[key] for key in value if key in _TEXT_KEYS])
+        yield from _extract_texts([value[key] for key in value if key in _TEXT_KEYS])
     elif isinstance(value, list | tuple):
         for inner in value:
-            yield from extract_texts(inner)
+            yield from _extract_texts(inner)
