@@ -11,7 +11,7 @@ folder with the datasets, which are not in this repository:
     gsm8k_train_alpaca_format.json   GSM8K's training rows (openai/grade-school-math) as instruction, input and output
     llamafactory-demo/               the files *_demo.json in the folder data/ of hiyouga/LLaMA-Factory
     eval/llm-foundry/                arc_easy.jsonl, from scripts/eval/local_data/ of mosaicml/llm-foundry
-    tokenizers/NAME/                 the tokenizer files of gpt2, llama2 and phi3
+    tokenizers/gpt2/                 GPT-2's tokenizer files
 
 Without it, the scripts of OPTIONAL_DATA can be run directly, on generated data.
 """

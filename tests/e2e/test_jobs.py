@@ -291,35 +291,6 @@ def test_a_stopped_sweep_continues(jobs: OwnFolderJobs, tiny_model_dir: Path, tm
 
 
 @pytest.mark.slow
-def test_a_learning_curve_runs_as_a_job_and_continues(
-    jobs: OwnFolderJobs, tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    """The first job is stopped in its first trial. The second one finishes it, and scores the models in actors."""
-    folder = tmp_path / "curve"
-    write_conversations(jobs.folder / "rows.json", [(f"q{n}", f"a{n}") for n in range(50)])
-    training = {
-        "model": {"path": str(tiny_model_dir)},
-        "data": {"train": "rows.json", "eval_ratio": 0.2, "max_seq_len": 256},
-        "training": {"max_steps": 5, "callbacks": ["long_step.py:LongStep"]},
-    }
-    (jobs.folder / "run.yaml").write_text(json.dumps(training))
-    only_once = 'run.step == 2 and not run.job.run.path.with_name("in-step-3").exists()'
-    (jobs.folder / "long_step.py").write_text(LONG_STEP.replace("run.step == 2", only_once))
-    jobs.start("sweep", "--learning-curve", "run.yaml", f"dir={folder}", "max_concurrent_trials=1", stop_wait_s=600)
-    jobs.wait_for((folder / "trials" / "in-step-3").exists, "step 3 has begun")
-    log = jobs.stop()
-    assert "resume it" in log
-    assert "cannot tell whether more data would help, because trials 1, 2, 3 have no result." in log
-
-    jobs.start("sweep", "--resume", str(folder), "max_concurrent_trials=2")
-    assert "The last doubling of the data" in jobs.finish()
-    points = json.loads((folder / "learning-curve.json").read_text())["points"]
-    assert [point["rows"] for point in points] == [None, None, 10, 20, 40, 40]
-    assert all(point["nll"] for point in points)
-    assert not list_files_with_job_paths(folder)
-
-
-@pytest.mark.slow
 def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     job = submit("evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
     assert job.returncode == 0, job.stdout[-4000:]

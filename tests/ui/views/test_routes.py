@@ -1,14 +1,10 @@
 """The views of runs, sweeps and evaluations, compared with the files that they read."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from raylm.tuning.learning_curve.conclusion import conclude
-from raylm.tuning.learning_curve.report import write_curve
 from starlette.testclient import TestClient
-from tests.tuning.learning_curve.support import with_accuracies
 
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
@@ -120,19 +116,6 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
         listed = show(client, "runs").rows()
     assert listed["sweeps/rates"] == ["running 1 running, 1 failed", "eval/accuracy 0.75"]
     assert "" not in listed  # the trials are not among the runs
-
-
-def test_a_learning_curve_is_above_the_trials(client: TestClient, folder: Path) -> None:
-    (folder / "sweep.yaml").write_text("learning_curve: true\n")
-    (folder / ".raylm-sweep").touch()
-    assert len(show(client, "sweep", name=".").tables) == 1
-    models = with_accuracies(20, None, 60, 65, 70, 71)
-    curve = conclude(replace(models, prompted=replace(models.prompted, problem=NASTY)))
-    write_curve(folder, curve)
-    page = show(client, "sweep", name=".")
-    assert curve.conclusion in page.text
-    assert NASTY in page.text
-    assert [row[4] for row in page.tables[0]] == ["exact", "20.0 %", "", "60.0 %", "65.0 %", "70.0 %", "71.0 %"]
 
 
 def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder: Path) -> None:
