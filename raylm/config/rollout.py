@@ -82,12 +82,8 @@ class RolloutConfig(ActorPlacementConfig):
     temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
     environment: CodeLocation | tuple[CodeLocation, ...] | None = None
-    """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, a list of functions that
-    the model can call, or the URL of an OpenEnv server (`ws://…`). In Python, also the class or the functions
-    themselves."""
-    action_field: str | None = None
-    """With an OpenEnv server: the field of an action that gets the completion. By default, the server's schema
-    decides."""
+    """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, or a list of functions that
+    the model can call. In Python, also the class or the functions themselves."""
     agent: Annotated[str, ACCEPT_OBJECT] | None = None
     """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
     the URL in OPENAI_BASE_URL. In Python, also the function itself."""
@@ -147,15 +143,10 @@ class RolloutConfig(ActorPlacementConfig):
             return [self.agent]
 
     @property
-    def is_remote(self) -> bool:
-        """Whether `environment` is an OpenEnv server."""
-        return isinstance(self.environment, str) and self.environment.startswith(("ws://", "wss://"))
-
-    @property
     def code_paths(self) -> tuple[str, ...]:
-        """The functions or the class of `agent` or `environment`. Empty for a command and for a server."""
+        """The functions or the class of `agent` or `environment`. Empty for a command."""
         paths = self.agent or self.environment
-        if not paths or self.is_command or self.is_remote:
+        if not paths or self.is_command:
             return ()
         return (paths,) if isinstance(paths, str) else paths
 

@@ -198,10 +198,6 @@ RULES: tuple[Rule, ...] = (
         "rollout.agent and rollout.environment exclude each other: an agent has its own tools. Remove one",
     ),
     (
-        lambda c: c.rollout and c.rollout.action_field and not c.rollout.is_remote,
-        "rollout.action_field applies only to an OpenEnv server. Remove it, or set rollout.environment=ws://HOST:PORT",
-    ),
-    (
         lambda c: c.rollout and c.rollout.is_multi_turn and c.rollout.timeout_s >= c.cluster.stuck_timeout_s,
         "rollout.timeout_s={0.rollout.timeout_s:g} is not below cluster.stuck_timeout_s={0.cluster.stuck_timeout_s:g}, "
         "so one slow conversation would restart the workers. Raise cluster.stuck_timeout_s, or lower rollout.timeout_s",

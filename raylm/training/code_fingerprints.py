@@ -25,7 +25,7 @@ def list_code_files(config: TrainConfig) -> list[Path]:
 
 
 def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
-    """Returns the functions, classes and URLs in each setting that has some, or the words of a command."""
+    """Returns the functions and classes in each setting that has some, or the words of a command."""
     names = {
         "training.callbacks": list(config.training.callbacks),
         "objective.function": [config.objective.function or ""],
@@ -34,7 +34,6 @@ def _collect_code_names(config: TrainConfig) -> dict[str, list[str]]:
         environment = rollout.environment or ()
         names["rollout.rewards"] = [source.path for source in rollout.rewards if source.is_function]
         names["rollout.environment"] = [environment] if isinstance(environment, str) else list(environment)
-        names["rollout.environment"].append(rollout.action_field or "")
         names["rollout.agent"] = [rollout.agent or ""]
         if rollout.is_command:
             names["rollout.agent"] = shlex.split(hide_arguments(shlex.join(rollout.command)))

@@ -16,7 +16,6 @@ from transformers.utils import get_json_schema
 
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError, first_line
-from raylm.rollouts.agents.openenv import RemoteEnvironment
 from raylm.rollouts.agents.runner import CONTEXT_IS_FULL, LIMIT_REACHED, Assignment
 from raylm.rollouts.agents.supervisor import AgentContext
 from raylm.utils.imports import describe_error, load_function
@@ -37,8 +36,8 @@ _CLOSERS = ("close", "aclose")
 class Environment:
     """A loaded `rollout.environment`."""
 
-    source: type | SimpleNamespace | None
-    """The user's class, the user's functions, or None for an OpenEnv server."""
+    source: type | SimpleNamespace
+    """The user's class or functions."""
     schemas: list[dict[str, Any]]
     """The tools in OpenAI's format."""
 
@@ -56,7 +55,7 @@ class Environment:
             # From the class, because an attribute of the object can have the name of a tool.
             tools = {name: MethodType(getattr(self.source, name), instance) for name in names}
         else:
-            instance = self.source or RemoteEnvironment(config, assignment.seeds.group, context)
+            instance = self.source
             tools = {name: getattr(instance, name) for name in names}
         _enter_environment(instance, tools, context)
         _converse(config, instance, tools, self.schemas, assignment, context)
@@ -65,8 +64,6 @@ class Environment:
 
 def load_environment(config: RolloutConfig) -> Environment:
     """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
-    if config.is_remote:
-        return Environment(None, [])
     loaded = [load_function(path, "rollout.environment") for path in config.code_paths]
     source: type | SimpleNamespace
     functions: Tools

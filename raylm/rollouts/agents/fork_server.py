@@ -9,13 +9,13 @@ import importlib
 import json
 import os
 import pickle
+import random
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import traceback
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -41,8 +41,8 @@ _URL_VARIABLES = ("OPENAI_BASE_URL", "OPENAI_API_BASE")
 _OPENAI_URL = "https://api.openai.com/v1"
 _PACKAGES_IMPORT_S = 120.0
 """Time that a trial import has in addition to `rollout.timeout_s`, because it also imports installed packages."""
-_LAZY_MODULES = ("openai.resources.chat", "openai.types.chat", "ray.cloudpickle")
-"""Modules that most conversations would import at their first call."""
+_LAZY_MODULES = ("numpy.random", "torch", "openai.resources.chat", "openai.types.chat", "ray.cloudpickle")
+"""Modules that most conversations would otherwise import themselves."""
 
 
 def main(function: Callable[[RolloutConfig, socket.socket], None]) -> NoReturn:
@@ -60,9 +60,8 @@ def send_agent_info(config: RolloutConfig, caller: socket.socket) -> None:
 
 def serve_forks(config: RolloutConfig, connection: socket.socket) -> None:
     """Forks a supervisor for each socket that arrives. Returns when the other side closes the connection."""
-    run_agent = partial(_run_command, config) if config.is_command else _preload(config)
-    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
-        finalizer.atexit = False  # else the first conversation would delete the temporary folders of packages
+    if not config.is_command:
+        _preload(config)
     gc.freeze()  # collections in the forks skip these objects, and do not copy their memory
     sys.stdout.flush()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # supervisors leave no zombies
@@ -73,7 +72,7 @@ def serve_forks(config: RolloutConfig, connection: socket.socket) -> None:
         with socket.socket(fileno=descriptors[0]) as caller:
             if os.fork() == 0:
                 connection.close()
-                _run_and_exit(partial(_supervise_conversation, run_agent, config, caller))
+                _run_and_exit(partial(_supervise_conversation, config, caller))
 
 
 def _run_and_exit(function: Callable[[], None]) -> NoReturn:
@@ -86,11 +85,7 @@ def _run_and_exit(function: Callable[[], None]) -> NoReturn:
     os._exit(0)
 
 
-_RunAgent = Callable[[Assignment, AgentContext], float | None]
-"""Function that runs one conversation. It returns the user's reward, which is not validated yet."""
-
-
-def _supervise_conversation(run_agent: _RunAgent, config: RolloutConfig, caller: socket.socket) -> None:
+def _supervise_conversation(config: RolloutConfig, caller: socket.socket) -> None:
     os.setsid()  # Ray can kill the process group of an engine, and the agent must still be stopped
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     with caller.makefile("rb") as stream:
@@ -98,7 +93,10 @@ def _supervise_conversation(run_agent: _RunAgent, config: RolloutConfig, caller:
 
     def converse(context: AgentContext) -> float | None:
         _set_variables(config, assignment.base_url, assignment.seeds)
-        reward = run_agent(assignment, context)
+        if config.is_command:
+            _run_command(config, assignment)
+            return None
+        reward = _run_python(config, assignment, context)
         score = read_score(reward)
         if score.status == Status.FAILED:
             raise AgentFailure(score.problem)
@@ -134,7 +132,7 @@ def _build_agent_row(assignment: Assignment) -> dict[str, Any]:
     return {"prompt": row["prompt"], **row["columns"]}
 
 
-def _run_command(config: RolloutConfig, assignment: Assignment, context: AgentContext) -> None:
+def _run_command(config: RolloutConfig, assignment: Assignment) -> None:
     # After an interruption, subprocess.run would kill the command. The supervisor first sends SIGTERM.
     process = subprocess.Popen(config.command, stdin=subprocess.PIPE, text=True)
     process.communicate(json.dumps(_build_agent_row(assignment)))
@@ -142,12 +140,8 @@ def _run_command(config: RolloutConfig, assignment: Assignment, context: AgentCo
         raise AgentFailure(f"ended its process with exit code {process.returncode}")
 
 
-def _preload(config: RolloutConfig) -> _RunAgent:
-    """Imports the packages that a Python agent needs. Returns the function that runs the agent in a fork."""
-    from raylm.rollouts.agents.seeds import find_generators, replace_entropy, seed_generators
-
-    replace_entropy()
-    seed_generators([], "server")
+def _preload(config: RolloutConfig) -> None:
+    """Imports the packages that a Python agent needs."""
     for name in _LAZY_MODULES:
         importlib.import_module(name)
     if config.environment:
@@ -157,22 +151,27 @@ def _preload(config: RolloutConfig) -> _RunAgent:
         for name in info.libraries:
             with suppress(Exception):
                 importlib.import_module(name)
-    library_generators = find_generators()
 
-    def run(assignment: Assignment, context: AgentContext) -> float | None:
-        seed = assignment.seeds.conversation
-        seed_generators(library_generators, f"{seed}:import")
-        try:
-            agent = _load(config)
-        except ConfigError as error:
-            raise AgentFailure(error.problem.rstrip(".")) from None
-        # A fixed seed at the top of a file would give each conversation the same numbers.
-        seed_generators([*library_generators, *find_generators()], f"{seed}:run")
-        if callable(agent):
-            return context.wait(agent(_build_agent_row(assignment)))
-        return agent.run_episode(config, assignment, context)
 
-    return run
+def _run_python(config: RolloutConfig, assignment: Assignment, context: AgentContext) -> float | None:
+    """Imports and runs an agent or environment. Returns the user's reward, which is not validated yet."""
+    _seed_global_generators(assignment.seeds.conversation)
+    try:
+        agent = _load(config)
+    except ConfigError as error:
+        raise AgentFailure(error.problem.rstrip(".")) from None
+    if callable(agent):
+        return context.wait(agent(_build_agent_row(assignment)))
+    return agent.run_episode(config, assignment, context)
+
+
+def _seed_global_generators(seed: int) -> None:
+    import numpy as np
+    import torch
+
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.manual_seed(seed)
 
 
 def _load(config: RolloutConfig) -> "Callable[..., float | None] | Environment":

@@ -4,12 +4,12 @@ The contract with the user's code (docs/online-training.md, "What agents and env
 
 1. Process. Each conversation has its own process, which imports or unpickles the agent (fork_server.py).
 2. Random numbers. Each conversation has its own seed, which depends only on `run.seed` and its position in the run. The
-   conversations about one prompt also get a common seed (seeds.py).
+   conversations about one prompt also get a common seed. Only the global generators are seeded.
 3. Variables. For `rollout.agent`, OPENAI_BASE_URL is the trained model. An environment keeps the user's variables.
 4. Tools. The model can call only the tools whose schemas it gets (environments.py).
 5. Event loop. All asynchronous calls of a conversation run in one event loop.
 6. Time limits. The parent process enforces them, so an agent cannot disable them (supervisor.py).
-7. End. `close` and Python's exit handlers run, also after an error or a timeout. Then all child processes are ended.
+7. End. `close` runs, also after an error or a timeout. Then all child processes are ended.
 
     engine: AgentRunner --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
 
@@ -96,8 +96,6 @@ def inspect_agent(config: RolloutConfig) -> AgentInfo:
         if not shutil.which(config.command[0]):
             problem = f"{config.command[0]} is not an executable file or a command on the PATH."
             raise ConfigError(setting, problem, "Use file.py:name, or a command such as `python agent.py`.")
-        return AgentInfo()
-    if config.is_remote:
         return AgentInfo()
     process, connection = _start_python("send_agent_info", config)
     with process, connection, connection.makefile("rb") as stream:

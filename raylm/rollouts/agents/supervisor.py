@@ -7,13 +7,10 @@ second fork.
 """
 
 import asyncio
-import atexit
 import ctypes
 import faulthandler
-import gc
 import inspect
 import math
-import multiprocessing.util
 import os
 import re
 import signal
@@ -21,8 +18,8 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, Pipe, wait
 from types import FrameType
@@ -81,10 +78,6 @@ class _CallEnd:
     """Message from the child: the call has returned."""
 
 
-class _ClockRestart:
-    """Message from the child: `rollout.timeout_s` starts again."""
-
-
 def supervise(
     work: "Callable[[AgentContext], T]", config: RolloutConfig, caller: socket.socket | None
 ) -> SupervisedResult[T]:
@@ -125,12 +118,11 @@ class AgentContext:
             self._loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)  # asyncio.run in the agent removes it
         task = asyncio.ensure_future(value, loop=self._loop)
-        with _hide_running_loop():
-            try:
-                return self._loop.run_until_complete(task)
-            finally:
-                if task.cancel():  # it was interrupted, and its `finally` blocks have not run
-                    self._loop.run_until_complete(asyncio.wait([task]))
+        try:
+            return self._loop.run_until_complete(task)
+        finally:
+            if task.cancel():  # it was interrupted, and its `finally` blocks have not run
+                self._loop.run_until_complete(asyncio.wait([task]))
 
     def call(self, name: str, function: Callable[[], Awaitable[T] | T]) -> T:
         """Returns the result of a function, which can be asynchronous. Raises TimeoutError after
@@ -152,10 +144,6 @@ class AgentContext:
         """Records a problem that does not make the conversation fail."""
         self._writer.send(problem)
 
-    def restart_clock(self) -> None:
-        """Starts `rollout.timeout_s` again."""
-        self._writer.send(_ClockRestart())
-
     def call_at_end(self, name: str, function: Callable[[], object]) -> None:
         """Registers a function, which can be asynchronous, that runs after the work. name: for messages."""
         self._cleanups.append((name, function))
@@ -169,11 +157,10 @@ class AgentContext:
             signal.signal(_INTERRUPT_CALL, self._interrupt_call)
             signal.signal(_INTERRUPT_AGENT, self._interrupt_agent)
             faulthandler.register(_INTERRUPT_AGENT, trace, all_threads=False, chain=True)  # works in C code too
-            atexit.register(_kill_awaited_children)  # runs after the handlers of the agent
-            initial_modules = set(sys.modules)
             self._writer.send(self._try(work))
             self._clean_up()
-            _finalize(initial_modules)
+            sys.stdout.flush()
+            sys.stderr.flush()
         finally:
             os._exit(0)  # Python's own exit would wait for threads, and is slow with PyTorch
 
@@ -210,39 +197,6 @@ class AgentContext:
     def _interrupt_agent(self, number: int, frame: FrameType | None) -> None:
         if self._is_working:
             raise Interrupted
-
-
-@contextmanager
-def _hide_running_loop() -> Iterator[None]:
-    """Lets another event loop run in this thread. Between its calls, the synchronous API of Playwright leaves its own
-    loop marked as running, although it is suspended."""
-    suspended = asyncio._get_running_loop()
-    asyncio._set_running_loop(None)
-    try:
-        yield
-    finally:
-        asyncio._set_running_loop(suspended)
-
-
-def _kill_awaited_children() -> None:
-    """Kills the processes for which the exit handler of `multiprocessing` would wait. It ends daemons itself."""
-    for child in multiprocessing.active_children():
-        if not child.daemon:
-            child.kill()
-
-
-def _finalize(initial_modules: set[str]) -> None:
-    """Runs exit handlers and destructors as Python does at its exit, but only deletes the modules of the user."""
-    atexit._run_exitfuncs()
-    gc.collect()
-    for name in [name for name in reversed(sys.modules) if name not in initial_modules]:
-        namespace = getattr(sys.modules.get(name), "__dict__", {})
-        if namespace.get("__file__") and is_user_file(namespace["__file__"]):
-            while namespace:
-                namespace.popitem()  # the last name first, so that destructors can still use the imports
-    gc.collect()
-    sys.stdout.flush()
-    sys.stderr.flush()
 
 
 class _Supervisor(Generic[T]):
@@ -289,8 +243,6 @@ class _Supervisor(Generic[T]):
                 return message
             if isinstance(message, _CallStart):
                 self._wait_for_call(message, deadline)
-            elif isinstance(message, _ClockRestart):
-                deadline = time.monotonic() + self._config.timeout_s
 
     def _wait_for_call(self, call: _CallStart, deadline: float) -> None:
         try:
@@ -323,7 +275,7 @@ class _Supervisor(Generic[T]):
                     self._receive(deadline)
             self._problems.append(f"did not finish its cleanup within {limit_s:g} s")
 
-    def _receive(self, deadline: float) -> SupervisedResult[T] | _CallStart | _CallEnd | _ClockRestart:
+    def _receive(self, deadline: float) -> SupervisedResult[T] | _CallStart | _CallEnd:
         """Returns the next message that is not a problem. Raises EOFError if the child has ended, and TimeoutError at
         the deadline, or once when the caller has gone."""
         while True:

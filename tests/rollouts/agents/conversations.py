@@ -7,7 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
+
+import pytest
 
 from raylm.config.rollout import RolloutConfig
 from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds
@@ -75,3 +78,10 @@ def run(
             return list(await asyncio.gather(*calls))
 
     return asyncio.run(run_all())
+
+
+def install(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: str) -> None:
+    """Makes a module that counts as an installed package."""
+    (folder / "site-packages").mkdir(exist_ok=True)
+    (folder / "site-packages" / f"{name}.py").write_text(code)
+    monkeypatch.syspath_prepend(folder / "site-packages")

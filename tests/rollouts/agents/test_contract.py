@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,17 +22,25 @@ from raylm.errors import ConfigError
 from raylm.rollouts.agents.runner import AgentOutcome, AgentRunner, Seeds, inspect_agent
 from raylm.rollouts.rewards import check_rewards
 from tests.conftest import is_running
-from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, run, scripted_model
+from tests.rollouts.agents.conversations import Message, Request, ScriptedModel, call_tool, install, run, scripted_model
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration  # each agent starts Python with PyTorch
 
+ARGUMENTS = {"query": {"table": "rows"}}
+
 
 def follow_prompt(request: Request) -> Message:
     """Calls the tools that the prompt lists, and then responds with text."""
+    if request["messages"][-1].get("content") == "too long":
+        return {"error": {"message": "This prompt is longer than the maximum model length of 8."}}
     names = request["messages"][0]["content"].split()[1:] if "tools" in request else []
     num_results = sum(message["role"] == "tool" for message in request["messages"])
-    return call_tool(names[num_results]) if num_results < len(names) else {"content": "done"}
+    return (
+        call_tool(names[num_results], **ARGUMENTS.get(names[num_results], {}))
+        if num_results < len(names)
+        else {"content": "done"}
+    )
 
 
 @pytest.fixture
@@ -55,24 +64,25 @@ def has_ended(pid_file: Path) -> bool:
 
 
 SANDBOX = '''
-import asyncio, atexit, multiprocessing, os, pathlib, signal, subprocess, tempfile, time
+import asyncio, multiprocessing, os, pathlib, re, signal, subprocess, time
 from concurrent.futures import ProcessPoolExecutor
 from openai import OpenAI
 
 HERE = pathlib.Path(__file__).parent
 judge = OpenAI()
-LOG = open(HERE / "log", "a")
 
 class Sandbox:
     shell = staticmethod(os.getcwd)
 
     async def reset(self, prompt):
         self.case, self.secret, self.peek = prompt.split()[0], 17, lambda: 17
-        self.folder = tempfile.TemporaryDirectory(prefix=f"{self.case}.folder", dir=HERE)
         self.jobs = asyncio.Queue()
         self.worker = asyncio.create_task(self._work())
-        atexit.register((HERE / f"{self.case}.atexit").touch)
-        print(self.case, file=LOG)
+        (HERE / f"{self.case}.started").touch()
+        while self.case == "waits_for_last" and not (HERE / "last.started").exists():
+            time.sleep(0.05)
+        if self.case == "last":
+            return " query"
         if self.case == "shadowed":
             self.query = 17
         if self.case == "failed_reset":
@@ -80,15 +90,20 @@ class Sandbox:
 
     async def _work(self):
         while True:
-            (await self.jobs.get()).set_result("rows")
+            (await self.jobs.get()).set_result(None)
 
     def _remember(self, pid):
         (HERE / f"{self.case}.pid").write_text(str(pid))
 
-    async def query(self) -> str:
-        """Uses the connection of reset."""
+    async def query(self, table: str) -> str:
+        """Uses the connection of reset.
+
+        Args:
+            table: Its name.
+        """
         self.jobs.put_nowait(result := asyncio.get_running_loop().create_future())
-        return await result
+        await result
+        return table
 
     async def listen(self) -> str:
         """Waits forever."""
@@ -123,7 +138,13 @@ class Sandbox:
             sum(range(10**15))
         if self.case == "own_loop":
             asyncio.run(asyncio.sleep(0))
-        return "ran"
+        if self.case == "regex":
+            re.match(r"(a+)+$", "a" * 40 + "b")
+        if self.case == "raises":
+            raise ConnectionError("no network")
+        if self.case == "exits":
+            os._exit(3)
+        return "too long" if self.case == "long" else "ran"
 
     def step(self, text):
         return "again" if self.case == "endless" else None
@@ -148,13 +169,15 @@ PROMPTS = (
     "connection query query",
     "hung_task listen query",
     "own_loop query execute query",
+    "waits_for_last",
     "judged",
     "endless",
     "failed_reset",
     "failed_close",
     "hung_close",
     *(f"{case} execute" for case in ("joined_process", "left_process", "executor", "pool", "daemon")),
-    *(f"{case} execute" for case in ("own_alarm", "retries", "c_code")),
+    *(f"{case} execute" for case in ("own_alarm", "retries", "regex", "c_code", "raises", "exits", "long")),
+    "last",
 )
 
 
@@ -213,7 +236,7 @@ def test_child_processes_neither_delay_nor_outlive_a_conversation(sandbox: Sandb
     assert has_ended(sandbox.folder / f"{case}.pid")
 
 
-@pytest.mark.parametrize("case", ["joined_process", "own_alarm", "retries"])
+@pytest.mark.parametrize("case", ["joined_process", "own_alarm", "retries", "regex"])
 def test_a_tool_cannot_escape_its_time_limit(sandbox: SandboxRun, case: str) -> None:
     assert sandbox.results[case] == ["Error: TimeoutError: no result after 4 s"]
     assert sandbox.outcomes[case].reward == 1
@@ -228,8 +251,7 @@ def test_a_tool_that_cannot_be_interrupted_is_killed(sandbox: SandboxRun) -> Non
 
 @pytest.mark.parametrize("case", ["connection", "failed_reset", "failed_close", "executor", "joined_process"])
 def test_a_conversation_is_cleaned_up(sandbox: SandboxRun, case: str) -> None:
-    assert {path.suffix for path in sandbox.folder.glob(f"{case}.*")} - {".pid"} == {".closed", ".atexit"}
-    assert case in (sandbox.folder / "log").read_text().split()
+    assert (sandbox.folder / f"{case}.closed").exists()
 
 
 def test_a_bad_close_does_not_cost_the_reward(sandbox: SandboxRun) -> None:
@@ -238,98 +260,55 @@ def test_a_bad_close_does_not_cost_the_reward(sandbox: SandboxRun) -> None:
     assert sandbox.outcomes["failed_close"].problem.startswith("close raised OSError: no container")
 
 
-def test_the_limit_of_turns_is_reported(sandbox: SandboxRun) -> None:
-    assert sandbox.outcomes["endless"] == AgentOutcome(
-        1.0, "the conversation ended because it has reached rollout.max_turns"
-    )
+@pytest.mark.parametrize(("case", "limit"), [("endless", "rollout.max_turns"), ("long", "data.max_seq_len")])
+def test_a_limit_that_ends_a_conversation_is_reported(sandbox: SandboxRun, case: str, limit: str) -> None:
+    assert sandbox.outcomes[case] == AgentOutcome(1.0, f"the conversation ended because it has reached {limit}")
 
 
-TICKETS = '''
-import pathlib, time
+def test_a_bad_tool_costs_at_most_its_own_conversation(sandbox: SandboxRun) -> None:
+    raised = sandbox.outcomes["raises"]
+    assert raised.reward == 1
+    assert raised.problem.startswith(f"execute raised ConnectionError: no network ({sandbox.folder}/sandbox.py, line")
+    assert sandbox.results["raises"] == ["Error: ConnectionError: no network"]
+    assert sandbox.outcomes["exits"] == AgentOutcome(None, "ended its process with exit code 3", has_failed=True)
 
-class Tickets:
+
+def test_conversations_run_at_the_same_time(sandbox: SandboxRun) -> None:
+    assert sandbox.outcomes["waits_for_last"] == AgentOutcome(1.0)
+
+
+def test_reset_can_add_to_the_prompt(sandbox: SandboxRun) -> None:
+    assert sandbox.results["last"] == ["rows"]
+
+
+HANGING = """
+import re, subprocess
+
+class Hanging:
+    def __init__(self, folder):
+        self.folder = folder
+
     def __enter__(self):
-        self.file = pathlib.Path(__file__).with_name("state")
-        self.file.write_text("open")
+        (self.folder / "pid").write_text(str(subprocess.Popen(["sleep", "1000"]).pid))
 
     def __exit__(self, *error):
-        self.file.write_text("exited")
+        (self.folder / "exited").touch()
 
-    def close(self, ticket: int) -> str:
-        """Closes a ticket.
-
-        Args:
-            ticket: Its number.
-        """
-
-    def get_reward(self):
-        time.sleep(1000)
-'''
-
-
-def test_a_context_manager_is_exited_after_a_timeout(policy: ScriptedModel, tmp_path: Path) -> None:
-    (tmp_path / "tickets.py").write_text(TICKETS)
-    (outcome,) = run(policy.address, [{"prompt": "Help."}], environment=f"{tmp_path}/tickets.py:Tickets", timeout_s=6)
-    assert outcome == AgentOutcome(
-        None, f"did not end within 6 s ({tmp_path}/tickets.py, line 20, in get_reward)", True
-    )
-    assert (tmp_path / "state").read_text() == "exited"
-    assert [tool["function"]["name"] for tool in policy.requests[0]["tools"]] == ["close"]
-
-
-DICE = """
-import json, multiprocessing, os, pathlib, random
-import numpy as np
-import torch
-import names
-
-AT_IMPORT = np.random.random()
-random.seed(42)
-UNSEEDED, FIXED, LEGACY = np.random.default_rng(), np.random.default_rng(0), np.random.RandomState(0)
-PLAIN, TORCH = random.Random(7), torch.Generator()
-
-def draw():
-    return random.Random().random()
-
-def solve(row):
-    with multiprocessing.Pool(1) as pool:
-        in_child = pool.apply(draw)
-    draws = {
-        "at import": AT_IMPORT, "random": random.random(), "numpy": np.random.random(), "torch": torch.rand(1).item(),
-        "unseeded": UNSEEDED.random(), "fixed": FIXED.random(), "legacy": LEGACY.random(), "plain": PLAIN.random(),
-        "torch generator": torch.rand(1, generator=TORCH).item(), "new": np.random.default_rng().random(),
-        "new plain": draw(), "in child": in_child, "library": names.GENERATOR.random(),
-        "variable": os.environ["RAYLM_SEED"],
-    }
-    shared = [random.Random(int(os.environ["RAYLM_GROUP_SEED"])).random(), hash("text"), names.IMPORTED_BY]
-    pathlib.Path(row["file"]).write_text(json.dumps([draws, shared]))
+    def reset(self, prompt, length):
+        re.match(r"(a+)+$", "a" * length + "b")
 """
 
 
-def install(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, code: str) -> None:
-    """Makes a module that counts as an installed package."""
-    (folder / "site-packages").mkdir(exist_ok=True)
-    (folder / "site-packages" / f"{name}.py").write_text(code)
-    monkeypatch.syspath_prepend(folder / "site-packages")
-
-
-def test_each_conversation_has_its_own_reproducible_numbers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    install(tmp_path, monkeypatch, "names", "import os, random\nGENERATOR = random.Random()\nIMPORTED_BY = os.getpid()")
-    (tmp_path / "dice.py").write_text(DICE)
-
-    def draw(*numbers: int) -> list[Any]:
-        rows = [{"file": f"{tmp_path}/{number}.json"} for number in numbers]
-        seeds = [Seeds(number, group=5) for number in numbers]
-        assert run("", rows, seeds, agent=f"{tmp_path}/dice.py:solve") == [AgentOutcome(None)] * len(rows)
-        return [json.loads(Path(row["file"]).read_text()) for row in rows]
-
-    (first, first_shared), (second, second_shared) = draw(1, 2)
-    assert [name for name in first if first[name] == second[name]] == []
-    assert len(set(first.values())) == len(first)
-    assert first_shared == second_shared  # so the library was imported only once
-    _, (repeated, repeated_shared) = draw(3, 1)  # in another server, at another place
-    assert repeated == first
-    assert repeated_shared[:2] == first_shared[:2]
+def test_a_timeout_exits_a_context_manager_and_ends_its_processes(tmp_path: Path) -> None:
+    """The environment is a Python object with arguments, and the fork server can't import it, as in a notebook."""
+    file = tmp_path / "hanging.py"
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(compile(HANGING, file, "exec"), namespace)
+    environment = partial(namespace["Hanging"], folder=tmp_path)
+    (outcome,) = run("http://unused", [{"length": 40}], environment=environment, timeout_s=3)
+    assert outcome == AgentOutcome(None, f"did not end within 3 s ({file}, line 15, in reset)", has_failed=True)
+    assert (tmp_path / "exited").exists()
+    assert has_ended(tmp_path / "pid")
 
 
 CLIENTS = """
@@ -350,29 +329,25 @@ def solve(row):
     ask(client, "at import")
     ask(company_llm.client, "of a package")
     ask(OpenAI(base_url=os.environ["OPENAI_API_BASE"]), "old variable")
-    if row["has_judge"]:
-        ask(judge, "judge")
+    ask(judge, "judge")
     return 1
 """
 
 
-@pytest.mark.parametrize("has_key", [True, False])
 def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
-    policy: ScriptedModel, paid_service: ScriptedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_key: bool
+    policy: ScriptedModel, paid_service: ScriptedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OPENAI_API_BASE", paid_service.address)
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
-    if not has_key:
-        monkeypatch.delenv("OPENAI_API_KEY")
     install(tmp_path, monkeypatch, "company_llm", "import openai\nclient = openai.OpenAI()")
     (tmp_path / "my project").mkdir()
     (tmp_path / "my project/clients.py").write_text(CLIENTS)
     agent = f"{tmp_path}/my project/clients.py:solve"
     check_rewards(RolloutConfig(agent=agent))
     assert "clients" not in sys.modules
-    assert run(policy.address, [{"has_judge": has_key}], agent=agent) == [AgentOutcome(1.0)]
+    assert run(policy.address, [{}], agent=agent) == [AgentOutcome(1.0)]
     assert [one["model"] for one in policy.requests] == ["warm-up", "at import", "of a package", "old variable"]
-    assert [(one["model"], one["key"]) for one in paid_service.requests] == [("judge", "the-users-key")] * has_key
+    assert [(one["model"], one["key"]) for one in paid_service.requests] == [("judge", "the-users-key")]
 
 
 @pytest.mark.parametrize(
