@@ -17,7 +17,6 @@ from raylm.config.speculative import SpeculationConfig
 from raylm.utils.placement import Placement, PlacementStrategy
 
 DEFAULT_APP_NAME = "raylm"
-DEFAULT_SERVE_PORT = 8000
 _APP_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 _ROUTE_PREFIX = re.compile(r"/|(/\w[\w.-]*)+", re.ASCII)
 """Stricter than Serve, which copies the prefix into the configuration of HAProxy that all applications share."""
@@ -227,8 +226,12 @@ class ServeArgs(ModelArgs):
         return self
 
 
-class ApplicationConfig(BaseConfig):
-    """Name, address and cluster of a Serve application: a server of models, or `raylm ui`."""
+class ServeConfig(ServeArgs):
+    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
+
+    Example:
+        config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
+    """
 
     app_name: str = DEFAULT_APP_NAME
     """Name of the Serve application. Applications with different names and route prefixes run side by side on a
@@ -237,7 +240,7 @@ class ApplicationConfig(BaseConfig):
     """Path below which the application responds, such as `/support`. OpenAI clients then use `/support/v1`."""
     host: str = Field(default="127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""
-    port: int = Field(default=DEFAULT_SERVE_PORT, ge=1, le=65535)
+    port: int = Field(default=8000, ge=1, le=65535)
     """Port to listen on."""
     proxy: Literal["auto", "haproxy", "python"] = "auto"
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
@@ -251,6 +254,8 @@ class ApplicationConfig(BaseConfig):
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
     start_timeout_s: float = Field(default=600.0, gt=0)
     """Maximum time in seconds until the server responds."""
+    drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
+    """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
 
     @field_validator("app_name")
     @classmethod
@@ -275,17 +280,6 @@ class ApplicationConfig(BaseConfig):
         if self.tls_cert_file is not None and self.proxy == "haproxy":
             raise ValueError("proxy=haproxy does not support HTTPS. Set proxy=python")
         return self
-
-
-class ServeConfig(ApplicationConfig, ServeArgs):
-    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
-
-    Example:
-        config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
-    """
-
-    drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
-    """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
 
     @model_validator(mode="after")
     def check_root_path(self) -> Self:

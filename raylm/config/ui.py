@@ -4,14 +4,14 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, field_validator
+from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import Location
+from raylm.config.base import BaseConfig, Location
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
-from raylm.config.serving import AbsoluteLocation, ApplicationConfig
+from raylm.config.serving import AbsoluteLocation
 
 _NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
 AUTHORITY = re.compile(rf"(?P<name>{_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
@@ -39,7 +39,7 @@ def _normalize_origin(origin: str) -> str:
     return origin.removesuffix(":443" if origin.startswith("https:") else ":80")
 
 
-class UiConfig(ApplicationConfig):
+class UiConfig(BaseConfig):
     """Configuration of `raylm ui`: the folder with the runs, and what users of the page and its API may do.
 
     Example:
@@ -73,18 +73,17 @@ class UiConfig(ApplicationConfig):
     ] = ()
     """Addresses at which browsers open the page if a reverse proxy changes the header `Host`, such as
     https://ui.example.com. By default, the header `Origin` must have the same host and port as `Host`."""
-    app_name: str = "raylm-ui"
-    """On a cluster: name of the Serve application."""
-    route_prefix: str = "/ui"
-    """On a cluster: path below which the page responds. Without a cluster, the page is at `/`."""
     host: str = Field(default="127.0.0.1", min_length=1)
-    """Address to listen on. If Ray Serve already runs on the cluster, its address is used."""
+    """Address to listen on."""
     port: int = Field(default=8300, ge=1, le=65535)
-    """Port to listen on. On a cluster, all Serve applications share one port, and the default is 8000 as for
-    `raylm serve`."""
+    """Port to listen on."""
+    tls_cert_file: AbsoluteLocation | None = None
+    """Certificate chain (PEM) for HTTPS."""
+    tls_key_file: AbsoluteLocation | None = None
+    """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: the cluster of RAY_ADDRESS or of the current Ray job; otherwise the
-    page runs without Ray."""
+    """Address of the Ray cluster that runs are submitted to. Default: the cluster of RAY_ADDRESS or of the current Ray
+    job; otherwise runs are processes on this machine."""
 
     @field_validator("folder")
     @classmethod
@@ -92,6 +91,12 @@ class UiConfig(ApplicationConfig):
         if "://" in folder:
             raise ValueError("is a URI. Set it to a folder")
         return folder
+
+    @model_validator(mode="after")
+    def check_tls(self) -> Self:
+        if (self.tls_cert_file is None) != (self.tls_key_file is None):
+            raise ValueError("tls_cert_file needs tls_key_file, and the reverse. Set both")
+        return self
 
 
 def load_ui_config(source: str | Path | Mapping[str, Any] | UiConfig, overrides: Overrides = ()) -> UiConfig:

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.config.serving import ApplicationConfig
+from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.checks import check_port
 from raylm.serving.locks import hold_serve_lock
@@ -57,7 +57,7 @@ class HttpProxy:
 
 
 @contextmanager
-def run_proxy(config: ApplicationConfig, *, is_autoscaled: bool = False) -> Iterator[HttpProxy]:
+def run_proxy(config: ServeConfig, *, is_autoscaled: bool = False) -> Iterator[HttpProxy]:
     """Calls `start_proxy`. If that has started Serve, calls `shut_down_if_empty` at the end of the block."""
     from ray.exceptions import RayError
 
@@ -73,7 +73,7 @@ def run_proxy(config: ApplicationConfig, *, is_autoscaled: bool = False) -> Iter
                 shutil.rmtree(proxy.private_folder, ignore_errors=True)
 
 
-def start_proxy(config: ApplicationConfig, *, detached: bool, is_autoscaled: bool = False) -> HttpProxy:
+def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = False) -> HttpProxy:
     """Starts Serve on the connected cluster. If Serve already runs, uses it with its address and proxy.
 
     Raises ServingError if the port is in use, HAProxy is requested but not installed, TLS is requested and the running
@@ -146,7 +146,7 @@ def shut_down_if_empty() -> bool:
         return True
 
 
-def choose_proxy(config: ApplicationConfig, *, num_nodes: int) -> str:
+def choose_proxy(config: ServeConfig, *, num_nodes: int) -> str:
     """Returns `haproxy` or `python`. Raises ServingError if HAProxy is requested but not installed."""
     if config.tls_cert_file is not None:
         return "python"  # Ray's HAProxy template has no TLS, and the replicas behind it would use the certificate

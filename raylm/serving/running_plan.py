@@ -19,8 +19,6 @@ from raylm.utils.ray_internals import DeploymentTarget, list_route_prefixes, rea
 if TYPE_CHECKING:
     from ray.serve.schema import DeploymentStatusOverview
 
-UI_DEPLOYMENT = "raylm-ui"
-"""Name of the only deployment of `raylm ui`, which has no plan."""
 _REPLICA_TIMEOUT_S = 30.0
 
 
@@ -34,12 +32,6 @@ def is_raylm_application(app_name: str) -> bool:
     """Returns whether raylm has made an application, also by a Serve configuration. False until Serve has built it."""
     application = find_application(app_name)
     return application is not None and _has_raylm_deployments(app_name, application.deployments)
-
-
-def is_ui_application(app_name: str) -> bool:
-    """Returns whether an application is the page of `raylm ui`."""
-    application = find_application(app_name)
-    return application is not None and list(application.deployments) == [UI_DEPLOYMENT]
 
 
 def read_running_plans(app_name: str) -> list[ServePlan]:

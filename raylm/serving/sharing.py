@@ -8,16 +8,11 @@ import logging
 import os
 from collections.abc import Collection, Mapping
 
-from raylm.config.serving import ApplicationConfig
+from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.plan import ServePlan, warn_if_open
 from raylm.serving.proxy import HttpProxy, find_proxy
-from raylm.serving.running_plan import (
-    find_target_plan,
-    is_raylm_application,
-    is_ui_application,
-    list_raylm_applications,
-)
+from raylm.serving.running_plan import find_target_plan, is_raylm_application, list_raylm_applications
 from raylm.serving.status import OWN_APPLICATION_REMEDY
 from raylm.utils.ray_internals import list_route_prefixes
 
@@ -42,8 +37,6 @@ def describe_application(app_name: str) -> str:
         return f"{description} (serves {', '.join(plan.names)})"
     if is_raylm_application(app_name):
         return description
-    if is_ui_application(app_name):
-        return f"{description} (raylm ui)"
     return f"{description} (not made by raylm)"
 
 
@@ -54,21 +47,14 @@ def check_other_applications(plan: ServePlan) -> None:
     route_prefixes = list_route_prefixes()
     raylm_names = [name for name in list_raylm_applications() if name != config.app_name]
     if config.app_name not in route_prefixes:  # an upgrade keeps its prefix, whatever has been deployed since
-        check_route_prefix(config.route_prefix, route_prefixes, raylm_names)
+        _check_route_prefix(config.route_prefix, route_prefixes, raylm_names)
     _check_record_folders(plan, raylm_names)
     proxy = find_proxy()
     if proxy is None:
         return
-    warn_about_unused_address(config, proxy)
+    _warn_about_unused_address(config, proxy)
     if proxy.host != config.host:
         warn_if_open(plan.admission, proxy.host)
-
-
-def warn_about_unused_address(config: ApplicationConfig, proxy: HttpProxy) -> None:
-    """Warns if the user has set another host or port than those of the running Serve."""
-    for key, value in (("host", proxy.host), ("port", proxy.port)):
-        if key in config.model_fields_set and getattr(config, key) != value:
-            logger.warning("%s is not used: Serve already runs with %s=%s for all applications", key, key, value)
 
 
 def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
@@ -77,7 +63,14 @@ def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
     return inner_prefix.startswith(parent) and inner_prefix.removeprefix(parent).partition("/")[0] in SERVER_ROUTES
 
 
-def check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
+def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
+    """Warns if the user has set another host or port than those of the running Serve."""
+    for key, value in (("host", proxy.host), ("port", proxy.port)):
+        if key in config.model_fields_set and getattr(config, key) != value:
+            logger.warning("%s is not used: Serve already runs with %s=%s for all applications", key, key, value)
+
+
+def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
     """Raises ServingError if an application at `prefix` would take requests from another one, or lose requests to it.
 
     route_prefixes: those of the other applications, by name. An application may have none.

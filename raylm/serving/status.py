@@ -3,10 +3,9 @@
 import logging
 import re
 import time
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raylm.config.serving import ApplicationConfig
+from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError, last_line
 from raylm.serving.plan import ServePlan
 from raylm.utils.formatting import join_names
@@ -40,7 +39,7 @@ def describe_loading(plan: ServePlan) -> str:
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
 
-def submit_application(app: "Application", config: ApplicationConfig) -> None:
+def submit_application(app: "Application", config: ServeConfig) -> None:
     """Asks Serve to start or replace the application. Raises ServingError if Serve refuses it."""
     from ray import serve
     from ray.serve.exceptions import RayServeException
@@ -53,19 +52,15 @@ def submit_application(app: "Application", config: ApplicationConfig) -> None:
 
 
 def wait_for_application(plan: ServePlan, url: str) -> None:
-    """Calls `wait_until_responding` for a server of models. url: includes its route prefix."""
-    where = plan.models[0].args.model if len(plan.models) == 1 else "models"
-    wait_until_responding(plan.config, where, lambda: is_ready(url))
-
-
-def wait_until_responding(config: ApplicationConfig, where: str, responds: Callable[[], bool]) -> None:
     """Returns when the submitted application runs and responds.
 
     Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the replica's
     reason as soon as Serve reports a failure, or after `start_timeout_s`.
 
-    where: names the application in errors.
+    url: includes the route prefix.
     """
+    config = plan.config
+    where = plan.models[0].args.model if len(plan.models) == 1 else "models"
     message = ""
     deadline = time.monotonic() + config.start_timeout_s
     while time.monotonic() < deadline:
@@ -75,7 +70,7 @@ def wait_until_responding(config: ApplicationConfig, where: str, responds: Calla
             message = "\n".join(filter(None, parts))
             if application.status == "DEPLOY_FAILED":
                 raise ServingError(where, extract_failure_reason(message))
-            if application.status == "RUNNING" and responds():
+            if application.status == "RUNNING" and is_ready(url):
                 return
             if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
                 logger.info("%s", message)

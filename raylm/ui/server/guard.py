@@ -12,13 +12,11 @@ from starlette.responses import Response
 from raylm.config.serving import LimitsConfig
 from raylm.config.ui import UiConfig
 from raylm.serving.middleware.api_keys import ApiKey, find_key
-from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send, get_route, send_slash_redirect
+from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send
 from raylm.ui.errors import make_error_response
 from raylm.ui.server.addresses import describe_address_problem
 
-CHALLENGE = 'Bearer realm="raylm ui"'
-"""The header `WWW-Authenticate` of a response with status 401."""
-_OPEN_REQUESTS = (("GET", ""), ("GET", "/"), ("GET", "/plotly.min.js"))
+_OPEN_REQUESTS = (("GET", "/"), ("GET", "/plotly.min.js"))
 """Methods and routes that need no token. A browser sends none when it loads a page, and they contain no data."""
 _CHAT_REQUESTS = (("POST", "/v1/chat/completions"), ("POST", "/v1/feedback"))
 _UPLOAD_REQUEST = ("POST", "/v1/files")
@@ -73,14 +71,12 @@ class AccessGuard:
         if scope["type"] == "websocket":
             await send({"type": "websocket.close"})
             return
-        route = get_route(scope)
+        route = scope["path"]
         request = (scope["method"], route)
         limit = self._choose_limit(request)
         send = _add_security_headers(send, _PAGE_POLICY if route == "/" else _DATA_POLICY)
         if refusal := self._find_refusal(request, Headers(scope=scope), limit):
             await refusal(scope, receive, send)
-        elif route == "":
-            await send_slash_redirect(scope, send)
         else:
             await self._app(scope, _limit_body(receive, limit), send)
 
@@ -96,7 +92,7 @@ class AccessGuard:
         authorization = headers.get("authorization", "").encode("latin-1")
         if request not in _OPEN_REQUESTS and find_key([self._key], authorization) is None:
             message = "The token of raylm ui is missing or wrong. Without token_file, it changes at each start."
-            return make_error_response(401, message, headers={"www-authenticate": CHALLENGE})
+            return make_error_response(401, message, headers={"www-authenticate": 'Bearer realm="raylm ui"'})
         method, _ = request
         if self._config.read_only and method not in ("GET", "HEAD") and request not in _CHAT_REQUESTS:
             return make_error_response(403, "This page is read-only. The operator can start it without --read-only.")

@@ -1,8 +1,14 @@
-"""`raylm.serve_ui`: runs the page for the duration of a block."""
+"""`raylm.serve_ui`: runs the page in uvicorn for the duration of a block.
 
+With its own thread, the server also works in a notebook, whose event loop is already running, and uvicorn leaves the
+handlers of signals unchanged.
+"""
+
+import asyncio
 import logging
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,21 +16,27 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import quote
 
+import uvicorn
+
 from raylm.config.ui import UiConfig
 from raylm.errors import ClusterError, ConfigError, ServingError
 from raylm.serving.middleware.api_keys import make_single_key
 from raylm.serving.processes import clean_up_processes
-from raylm.ui.server.local import run_locally
+from raylm.ui.app import create_app
+from raylm.ui.server.guard import AccessGuard
 from raylm.ui.server.tokens import load_token
-from raylm.utils.cluster import is_local
+from raylm.utils.cluster import connect_to_ray, is_local
 from raylm.utils.display import ReadableResult
 from raylm.utils.ray_internals import has_started_ray
 from raylm.utils.ray_jobs import check_outlasts_job
-from raylm.utils.urls import LOOPBACK
+from raylm.utils.sockets import bind_port
+from raylm.utils.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
 _POLL_S = 2.0
+_GRACE_S = 2
+"""Seconds that open requests, such as streams, have to finish when the server stops."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +50,7 @@ class UiEndpoint(ReadableResult):
     """
 
     url: str
-    """`http://HOST:PORT`, on a cluster followed by the route prefix. OpenAI clients use `url + "/v1"`."""
+    """`http://HOST:PORT`. OpenAI clients use `url + "/v1"`."""
     folder: str
     """Absolute path of the folder with the runs."""
     token: str = field(repr=False)
@@ -51,10 +63,10 @@ class UiEndpoint(ReadableResult):
         return f"{self.url}/#token={quote(self.token, safe='')}"
 
     def wait(self) -> None:
-        """Blocks until interrupted. Raises ServingError if the server ends, or its Serve application is deleted."""
+        """Blocks until interrupted. Raises ServingError if the server ends."""
         while self._is_running():
             time.sleep(_POLL_S)
-        raise ServingError(self.url, "is no longer served: the application was deleted or has failed.")
+        raise ServingError(self.url, "is no longer served: the server has stopped.")
 
 
 @contextmanager
@@ -71,16 +83,59 @@ def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
     elif config.host not in LOOPBACK:
         logger.warning("host %s has no TLS, so the network can read the token: set tls_cert_file", config.host)
     token = load_token(config.token_file)
-    key = make_single_key(token)
-    if _has_cluster(config.cluster_address):
-        from raylm.ui.server.on_cluster import run_on_cluster
+    # clean_up_processes is only for its handler of SIGTERM. No process is recorded, so none is killed.
+    with (
+        clean_up_processes(),
+        _connect_to_cluster(config.cluster_address) as address,
+        _run_uvicorn(config.model_copy(update={"cluster_address": address}), token) as endpoint,
+    ):
+        yield endpoint
 
-        server = run_on_cluster(config, key)
-    else:
-        server = run_locally(config.model_copy(update={"cluster_address": None}), key)
-    # Only for its handler of SIGTERM. No process is recorded, so none is killed.
-    with clean_up_processes(), server as (url, is_running):
-        yield UiEndpoint(url, config.folder, token, is_running)
+
+@contextmanager
+def _connect_to_cluster(address: str | None) -> Iterator[str | None]:
+    """Yields the address of the cluster that runs are submitted to, or None if they are local processes."""
+    if not _has_cluster(address):
+        yield None
+        return
+    with connect_to_ray(address, num_cpus=0) as ray:
+        yield ray.get_runtime_context().gcs_address
+
+
+@contextmanager
+def _run_uvicorn(config: UiConfig, token: str) -> Iterator[UiEndpoint]:
+    """Yields the endpoint once it accepts requests. Raises ServingError."""
+    url = make_local_url(config.host, config.port, has_tls=config.tls_cert_file is not None)
+    logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
+    with bind_port(config.host, config.port) as listener:
+        settings = uvicorn.Config(
+            AccessGuard(create_app(config), config, make_single_key(token)),
+            log_config=None,
+            log_level=logging.WARNING,
+            access_log=False,
+            lifespan="on",
+            ws="none",
+            timeout_graceful_shutdown=_GRACE_S,
+            ssl_certfile=config.tls_cert_file,
+            ssl_keyfile=config.tls_key_file,
+        )
+        server = uvicorn.Server(settings)
+        thread = threading.Thread(target=server.run, args=([listener],), name="raylm-ui", daemon=True)
+        thread.start()
+        try:
+            while not server.started:
+                if not thread.is_alive():
+                    raise ServingError(url, "did not start.", "The log above has the reason.")
+                time.sleep(0.01)
+            yield UiEndpoint(url, config.folder, token, thread.is_alive)
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+def _is_not_cancellation(record: logging.LogRecord) -> bool:
+    """Hides the tracebacks of the requests that uvicorn cancels when it stops. It also logs their number."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))
 
 
 def _prepare_folder(config: UiConfig) -> None:
@@ -102,7 +157,7 @@ def _prepare_folder(config: UiConfig) -> None:
 
 
 def _has_cluster(address: str | None) -> bool:
-    """Returns whether the page runs on a cluster. A Ray that this process starts is none, because runs would end with
+    """Returns whether runs go to a cluster. A Ray that this process starts is none, because runs would end with
     this process. Raises ClusterError if such a Ray prevents the connection to the cluster at `address`."""
     ray = sys.modules.get("ray")  # if it is not imported, it is not connected
     if not (ray and ray.is_initialized()):

@@ -1,4 +1,4 @@
-"""The token of `raylm ui`. Only the process of the command has it; the application gets its digest.
+"""The token of `raylm ui`.
 
 No environment variable can set it: runs would inherit the variable, and Ray logs the variables of a job.
 """

@@ -52,10 +52,10 @@ def create_job(job: Job) -> None:
 
 
 def send(
-    method: str, path: str, settings: dict[str, Any] | None = None, app: FastAPI = APP, prefix: str = "", **options: Any
+    method: str, path: str, settings: dict[str, Any] | None = None, app: FastAPI = APP, **options: Any
 ) -> httpx.Response:
     guard = AccessGuard(app, UiConfig(**(settings or {})), make_single_key(TOKEN))
-    transport = httpx.ASGITransport(guard, raise_app_exceptions=False, root_path=prefix)
+    transport = httpx.ASGITransport(guard, raise_app_exceptions=False)
     client = httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:8300")
     return asyncio.run(client.request(method, path, **options))
 
@@ -99,12 +99,6 @@ def test_nothing_replaces_the_token(path: str, headers: dict[str, Any]) -> None:
     assert TOKEN[:8] not in message
 
 
-def test_a_route_prefix_opens_no_other_route() -> None:
-    assert send("GET", "/ui", prefix="/ui").headers["location"] == "./ui/"
-    assert send("GET", "/ui/", prefix="/ui").status_code == 200
-    assert [send("GET", path, prefix="/ui").status_code for path in ("/ui/views/runs", "/uix", "/ui/ui/")] == [401] * 3
-
-
 def test_websockets_do_not_reach_the_application() -> None:
     sent: list[Message] = []
 
@@ -123,7 +117,7 @@ def test_websockets_do_not_reach_the_application() -> None:
         ({}, "LOCALHOST", "localhost.evil.example"),
         ({}, "127.0.0.1", "127.0.0.1.evil.example"),
         ({}, "[::1]:8300", "[fe80::1]:8300"),
-        ({}, "127.0.0.1:8300", "10.0.0.5:8300"),  # a Serve that another program has started on 0.0.0.0
+        ({}, "127.0.0.1:8300", "10.0.0.5:8300"),
         ({"host": "10.0.0.5"}, "10.0.0.5:8300", "10.0.0.6:8300"),
         ({"host": "0.0.0.0"}, "10.0.0.5:8300", "10.0.0.5.evil.example"),
         ({"host": "::"}, socket.gethostname(), "evil.example"),

@@ -23,7 +23,7 @@ from raylm.cli import main
 from raylm.config.ui import UiConfig, load_ui_config
 from raylm.errors import ConfigError, ServingError
 from raylm.ui.app import create_app
-from raylm.ui.server import local
+from raylm.ui.server import run
 from raylm.ui.server.tokens import load_token
 from tests.ports import free_port
 from tests.waiting import wait_until
@@ -49,7 +49,6 @@ def connect(url: str, token: str) -> httpx.Client:
         ("allowed_hosts", "[::2]", "a.example:80"),
         ("allowed_origins", "https://a.example:8443", "null"),
         ("allowed_origins", "https://a.example/", "https://a.example/ui"),
-        ("route_prefix", "/team/ui", "/ui/"),
         ("folder", "runs", "s3://bucket/runs"),
     ],
 )
@@ -89,6 +88,7 @@ def test_a_weak_token_is_refused_and_not_shown(token: str, tmp_path: Path) -> No
         (["absent", "--read-only"], "absent: does not exist"),
         (["--read-only", "absent"], "absent: does not exist"),
         (["token_file=absent/token"], "cannot be used: No such file or directory."),
+        (["tls_cert_file=file"], "tls_cert_file needs tls_key_file"),
         (["prot=1"], "Did you mean port?"),
     ],
 )
@@ -142,7 +142,7 @@ def test_a_bug_is_logged_and_an_open_stream_does_not_prevent_the_end(
         app.get("/bug")(lambda: 1 / 0)
         return app
 
-    monkeypatch.setattr(local, "create_app", create_with_routes)
+    monkeypatch.setattr(run, "create_app", create_with_routes)
     with raylm.serve_ui(tmp_path, {"port": free_port(), "cluster_address": "local"}) as page:
         client = connect(page.url, page.token)
         assert client.get("/bug", headers={"connection": "close"}).status_code == 500
