@@ -30,6 +30,10 @@ _SPECIAL_TOKENS = {
 }
 
 
+class NeedsConverterError(ModelError):
+    """A model that raylm can't write as GGUF, but llama.cpp's converter may. `where` is its folder or hub id."""
+
+
 class PreTokenizer(NamedTuple):
     """Parts of tokenizer.json for a name in `tokenizer.ggml.pre`."""
 
@@ -203,7 +207,7 @@ def write_gguf_tokenizer(
     vocab_size: number of tokens in the embedding.
     ends: ids of the tokens that end completions.
 
-    Raises ModelError if llama.cpp would split texts in another way.
+    Raises NeedsConverterError if llama.cpp would split texts in another way.
     """
     tree = json.loads(tokenizer.backend_tokenizer.to_str())
     model = tree["model"]
@@ -211,7 +215,7 @@ def write_gguf_tokenizer(
     tokens = {token_id: token for token, token_id in tokenizer.get_vocab().items()}
     is_byte_level = not model.get("byte_fallback")
     if model["type"] != "BPE":
-        raise ModelError(name, f"has a {model['type']} tokenizer, which GGUF exports do not support.")
+        raise NeedsConverterError(name, f"has a {model['type']} tokenizer, which raylm can't write as GGUF.")
     merges = [merge if isinstance(merge, list) else merge.split(" ") for merge in model["merges"]]
     if is_byte_level:
         writer.add_tokenizer_model("gpt2")
@@ -257,11 +261,7 @@ def _find_pre_tokenizer_name(tree: dict[str, Any], name: str) -> str:
     splits = _drop_offsets(tree["pre_tokenizer"])
     same = [known for known, spec in PRE_TOKENIZERS.items() if _drop_offsets(spec.tree) == splits]
     if not same:
-        raise ModelError(
-            name,
-            "has a pre-tokenizer without a name in llama.cpp: texts would get wrong token ids.",
-            "Use the exported folder with vLLM.",
-        )
+        raise NeedsConverterError(name, "has a pre-tokenizer that raylm can't write as GGUF.")
     merges = tree["model"].get("ignore_merges", False)
     return next((known for known in same if PRE_TOKENIZERS[known].ignore_merges == merges), same[0])
 

@@ -1,9 +1,13 @@
 """`raylm export --gguf`: finds the model and chooses the data type. gguf_writer.py writes the file."""
 
+import shlex
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylm.errors import ModelError
 from raylm.models.export.probe import read_probe
+from raylm.models.gguf_tokenizer import NeedsConverterError
 from raylm.utils.display import ReadableResult
 from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.weights.source import resolve_dequantized_folder
@@ -35,9 +39,37 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
     gguf_type: one of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the training's change.
     """
     check_gguf_target(file, "bf16" if gguf_type == "auto" else gguf_type)
-    folder = resolve_dequantized_folder(model, check_gguf_architecture)
-    if gguf_type == "auto":
-        probe = read_probe(folder)
-        gguf_type = next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
-    kept_ratio = write_gguf(folder, file, gguf_type)
+    try:
+        folder = resolve_dequantized_folder(model, check_gguf_architecture)
+        if gguf_type == "auto":
+            gguf_type = _choose_float_type(folder)
+        kept_ratio = write_gguf(folder, file, gguf_type)
+    except NeedsConverterError as error:
+        raise ModelError(error.where, error.problem, _suggest_converter(error.where, file, gguf_type)) from None
     return GgufResult(str(file), gguf_type, file.stat().st_size, kept_ratio)
+
+
+def _choose_float_type(folder: Path) -> str:
+    probe = read_probe(folder)
+    return next(name for name, dtype in _FLOAT_TYPES.items() if not (probe and probe.loses_change_in(dtype)))
+
+
+def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:
+    """Returns the commands that write `file` with llama.cpp's converter, which runs in raylm's own environment.
+
+    model: a folder, or the hub id of a model that hasn't been downloaded.
+    """
+    source = [model] if Path(model).is_dir() else ["--remote", model]
+    convert = [sys.executable, "llama.cpp/convert_hf_to_gguf.py", *source]
+    commands = [["git", "clone", "--depth", "1", "https://github.com/ggml-org/llama.cpp"]]
+    if gguf_type == "q4_0":  # the converter has no 4-bit types
+        unquantized = str(file.with_suffix(".bf16.gguf"))
+        commands += [
+            [*convert, "--outfile", unquantized, "--outtype", "bf16"],
+            ["cmake", "-S", "llama.cpp", "-B", "llama.cpp/build"],
+            ["cmake", "--build", "llama.cpp/build", "--target", "llama-quantize"],
+            ["llama.cpp/build/bin/llama-quantize", unquantized, str(file), "Q4_0"],
+        ]
+    else:
+        commands.append([*convert, "--outfile", str(file), "--outtype", gguf_type])
+    return "\n  ".join(["Use llama.cpp's converter, which supports more models:", *map(shlex.join, commands)])

@@ -18,7 +18,7 @@ from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.folder import has_score_head, read_json
 from raylm.models.generation_config import list_eos_token_ids
-from raylm.models.gguf_tokenizer import write_gguf_tokenizer
+from raylm.models.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
 from raylm.models.load import check_not_quantized, load_for_sharding, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.weight_files import list_weight_files, read_headers
@@ -142,7 +142,7 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
         file_type = "ALL_F32" if gguf_type == "f32" else f"MOSTLY_{gguf_type.upper()}"
         writer.add_file_type(gguf.LlamaFileType[file_type])
         _write_hyperparameters(writer, config, architecture)
-        tensors |= _write_rope(writer, config, architecture)
+        tensors |= _write_rope(writer, config, architecture, folder)
         vocab_size = tensors["token_embd.weight"].shape[0]
         tokenizer = AutoTokenizer.from_pretrained(folder)
         write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=_read_end_token_ids(folder))
@@ -157,11 +157,13 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
 
 
 def _find_architecture(config: "PreTrainedConfig", name: str) -> Architecture:
-    """Returns the architecture of a model. Raises ModelError if llama.cpp has none that computes the same."""
+    """Returns the architecture of a model. Raises ModelError if none in ARCHITECTURES computes the same."""
     architecture = ARCHITECTURES.get(config.model_type)
     model_class = (config.architectures or [config.model_type])[0]
+    if has_score_head(config.architectures):
+        raise ModelError(name, f"is a {model_class}, which doesn't generate text.", "Use the folder with vLLM.")
     if architecture is None or not model_class.endswith("ForCausalLM"):
-        raise ModelError(name, f"is a {model_class}: no GGUF export.", f"Supported: {', '.join(ARCHITECTURES)}.")
+        raise NeedsConverterError(name, f"is a {model_class}, which raylm can't write as GGUF.")
     activation = getattr(config, "hidden_activation", None) or config.hidden_act
     if activation != architecture.activation:
         problem = f"has the activation function {activation}, but llama.cpp computes {architecture.activation}."
@@ -229,9 +231,11 @@ def _write_hyperparameters(writer: "GGUFWriter", config: "PreTrainedConfig", arc
         writer.add_final_logit_softcapping(cap)
 
 
-def _write_rope(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture) -> dict[str, GgufTensor]:
+def _write_rope(
+    writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture, folder: Path
+) -> dict[str, GgufTensor]:
     """Writes the rotary positions. Returns a tensor with the factors of Llama 3's scaling. Raises ModelError for other
-    scalings that llama.cpp does not support for this architecture."""
+    scalings than linear and YaRN."""
     import gguf
 
     rope = config.rope_parameters
@@ -255,6 +259,8 @@ def _write_rope(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: 
         plain = rope["rope_theta"] ** -(scaled.new_tensor(range(0, dim, 2)) / dim)
         factors = (plain / scaled).numpy()
         return {"rope_freqs.weight": GgufTensor(factors.shape, gguf.GGMLQuantizationType.F32, lambda: factors)}
+    elif scaling == "longrope" and architecture.name == "phi3":
+        raise NeedsConverterError(str(folder), "uses LongRoPE, which raylm can't write as GGUF.")
     elif scaling != "default":
         raise ModelError(
             f"rope_type={scaling}",

@@ -1,6 +1,7 @@
 """Finds the model folder that `raylm export` converts or uploads: of a run, a sweep, a local model or a hub model."""
 
 import logging
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -53,9 +54,17 @@ def _locate_source(model: str) -> ModelLocation:
 
         logger.info("exporting the model of %s", run.path)
         export_run(run.path)
+    if is_adapter(str(run.adapter)) and not exported.is_file() and not (run.path / "config.json").is_file():
+        remedy = f"{_suggest_merge(str(run.adapter))} --base UNQUANTIZED_MODEL"
+        raise ModelError(model, "has only an adapter, as when the base model is quantized.", remedy)
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
         raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")
     if is_adapter(location.path):
-        raise ModelError(model, "is an adapter.", "Merge it first: raylm adapter merge ADAPTER --output FOLDER")
+        raise ModelError(model, "is an adapter.", _suggest_merge(location.path))
     return location
+
+
+def _suggest_merge(adapter: str) -> str:
+    command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", f"{adapter}-merged"])
+    return f"Merge it first, then export the merged folder: {command}"

@@ -2,6 +2,8 @@
 
 import json
 import os
+import shlex
+import sys
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +14,7 @@ import pytest
 import torch
 
 import raylm
+from raylm.cli import main
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.folder import resolve_model_folder
@@ -252,7 +255,59 @@ def test_an_architecture_is_refused_before_its_conversion(
     with pytest.raises(ModelError, match="is a GptOssForCausalLM") as raised:
         raylm.export_gguf(published("gpt_oss"), tmp_path / "a.gguf")
     assert raised.value.where == str(published("gpt_oss"))
+    assert f"convert_hf_to_gguf.py {published('gpt_oss')} --outfile" in raised.value.remedy
     assert not list(tmp_path.rglob("*.safetensors"))
+
+
+def _read_advice(model: Path, file: Path, gguf_type: str = "auto") -> list[list[str]]:
+    """Returns the commands in the error of a refused export."""
+    with pytest.raises(ModelError) as raised:
+        raylm.export_gguf(model, file, gguf_type)
+    return [shlex.split(line) for line in raised.value.remedy.splitlines()[1:]]
+
+
+def test_another_family_gets_the_converters_command_for_the_runs_export(tmp_path: Path) -> None:
+    from transformers import GPT2Config, GPT2ForSequenceClassification, GPT2LMHeadModel
+
+    run = tmp_path / "Ann's run"
+    file = tmp_path / "my model.gguf"
+    config = GPT2Config(n_embd=8, n_layer=1, n_head=1, vocab_size=9)
+    GPT2LMHeadModel(config).save_pretrained(run / "export")
+    converter = [sys.executable, "llama.cpp/convert_hf_to_gguf.py", str(run / "export"), "--outfile"]
+    assert _read_advice(run, file)[1:] == [[*converter, str(file), "--outtype", "bf16"]]
+    assert _read_advice(run, file, "q8_0")[1:] == [[*converter, str(file), "--outtype", "q8_0"]]
+    _, convert, *_, quantize = _read_advice(run, file, "q4_0")
+    assert convert == [*converter, f"{tmp_path}/my model.bf16.gguf", "--outtype", "bf16"]
+    assert quantize[1:] == [f"{tmp_path}/my model.bf16.gguf", str(file), "Q4_0"]
+    GPT2ForSequenceClassification(config).save_pretrained(tmp_path / "reward")
+    assert _read_advice(tmp_path / "reward", file) == []
+
+
+@pytest.mark.parametrize("kind", ["BPE", "WordLevel"])
+def test_another_tokenizer_gets_the_converters_command(kind: str, tmp_path: Path) -> None:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    vocabulary = {"a": 0, "b": 1}
+    tokenizer = Tokenizer(models.BPE(vocabulary, []) if kind == "BPE" else models.WordLevel(vocabulary, "a"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    _save_model(tmp_path / "model", "llama", PreTrainedTokenizerFast(tokenizer_object=tokenizer))
+    _, convert = _read_advice(tmp_path / "model", tmp_path / "a.gguf")
+    assert convert[2:5] == [str(tmp_path / "model"), "--outfile", str(tmp_path / "a.gguf")]
+
+
+@pytest.mark.parametrize("source", ["my run", "my run/adapter"])
+def test_the_advice_for_an_adapter_leads_to_a_file(source: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(tiny_model_dir), LoraConfig(init_lora_weights=False))
+    model.save_pretrained(tmp_path / "my run/adapter")
+    with pytest.raises(ModelError, match="an adapter") as raised:
+        raylm.export_gguf(tmp_path / source, tmp_path / "a.gguf")
+    command = raised.value.remedy.partition(": raylm ")[2].replace("UNQUANTIZED_MODEL", str(tiny_model_dir))
+    assert main(shlex.split(command)) == 0
+    assert raylm.export_gguf(tmp_path / "my run/adapter-merged", tmp_path / "a.gguf").num_bytes > 0
 
 
 def test_other_models_and_existing_files_are_refused(tmp_path: Path) -> None:

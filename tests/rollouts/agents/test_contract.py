@@ -27,8 +27,6 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration  # each agent starts Python with PyTorch
 
-ARGUMENTS = {"query": {"table": "rows"}}
-
 
 def follow_prompt(request: Request) -> Message:
     """Calls the tools that the prompt lists, and then responds with text."""
@@ -36,11 +34,10 @@ def follow_prompt(request: Request) -> Message:
         return {"error": {"message": "This prompt is longer than the maximum model length of 8."}}
     names = request["messages"][0]["content"].split()[1:] if "tools" in request else []
     num_results = sum(message["role"] == "tool" for message in request["messages"])
-    return (
-        call_tool(names[num_results], **ARGUMENTS.get(names[num_results], {}))
-        if num_results < len(names)
-        else {"content": "done"}
-    )
+    if num_results >= len(names):
+        return {"content": "done"}
+    name = names[num_results]
+    return call_tool(name, table="rows") if name == "query" else call_tool(name)
 
 
 @pytest.fixture
