@@ -7,7 +7,7 @@ opens its own session, which is a WebSocket connection. The messages are those o
 import json
 import os
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from websockets.exceptions import ConnectionClosed
@@ -26,13 +26,14 @@ class OpenEnv:
         self._url = url
         self._action_field = action_field
         self._session: ClientConnection | None = None
+        self._cleanup = ExitStack()
         self._reward = 0.0
 
     def reset(self, **row: Any) -> str:
         """Waits for a free session. Returns the first observation, which raylm appends to the prompt."""
         seed = int(os.environ["RAYLM_GROUP_SEED"])  # gives all conversations about one prompt the same task
         while True:
-            self._session = connect(self._url, max_size=None, ping_interval=None)
+            self._session = self._cleanup.enter_context(connect(self._url, max_size=None, ping_interval=None))
             reply = self._request("reset", {"seed": seed, **row})
             if reply.get("code") != "CAPACITY_REACHED":
                 return f"\n\n{describe_observation(reply['observation'])}"
@@ -55,8 +56,7 @@ class OpenEnv:
 
     def close(self) -> None:
         """Frees the session for another conversation."""
-        if self._session:
-            self._session.close()
+        self._cleanup.close()
 
     def _request(self, kind: str, data: Message) -> Message:
         assert self._session is not None
