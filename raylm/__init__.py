@@ -20,7 +20,7 @@ from raylm.errors import (
     TrainingError,
 )
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
-from raylm.sdk.serving import delete_records, deploy, serve, serve_ui, verify
+from raylm.sdk.serving import deploy, serve, serve_ui, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
 from raylm.sdk.weights import export_gguf, extend_vocabulary, merge_adapter, push_to_hub, quantize
 from raylm.version import __version__
@@ -53,7 +53,6 @@ if TYPE_CHECKING:
     )
     from raylm.config.ui import UiConfig
     from raylm.config.vocabulary import VocabularyConfig
-    from raylm.data.sources.records import DeletedRecords
     from raylm.evaluation.judge import JudgeResult
     from raylm.evaluation.run import EvaluationResult
     from raylm.inference.generate import GenerateResult
@@ -86,7 +85,6 @@ __all__ = [
     "DataConfig",
     "DataError",
     "DeepspeedConfig",
-    "DeletedRecords",
     "Deployment",
     "DimensionConfig",
     "Endpoint",
@@ -152,7 +150,6 @@ __all__ = [
     "__version__",
     "compare",
     "connect",
-    "delete_records",
     "deploy",
     "evaluate",
     "explain",
@@ -202,7 +199,6 @@ _CLASSES = {
     ],
     "raylm.config.ui": ["UiConfig"],
     "raylm.config.vocabulary": ["VocabularyConfig"],
-    "raylm.data.sources.records": ["DeletedRecords"],
     "raylm.evaluation.judge": ["JudgeResult"],
     "raylm.evaluation.run": ["EvaluationResult"],
     "raylm.inference.generate": ["GenerateResult"],

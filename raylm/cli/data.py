@@ -1,4 +1,4 @@
-"""The commands data preview, stats, convert, prepare, delete and templates."""
+"""The commands data preview, stats, convert, prepare and templates."""
 
 import contextlib
 import dataclasses
@@ -10,10 +10,9 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.errors import ConfigError
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import join_names
 from raylm.utils.ray_jobs import check_outlasts_job
 
 if TYPE_CHECKING:
@@ -44,9 +43,6 @@ def add(commands: Commands) -> None:
     prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
     prepare.add_argument("config", help=_CONFIG_HELP)
     add_overrides(prepare)
-    delete = add_command(data, "delete", _delete, "delete the chats that a server has recorded for an API key")
-    delete.add_argument("folder", help="the folder `record` of the server, which can keep running")
-    delete.add_argument("--key", required=True, metavar="NAME", help="name of the API key")
     add_command(data, "templates", _list_templates, "list conversation templates and dataset formats")
 
 
@@ -175,17 +171,6 @@ def _prepare(options: Namespace) -> None:
                 print(f"{name}: {report.describe()}", file=sys.stderr)
     if options.json:
         print(json.dumps(summaries))
-
-
-def _delete(options: Namespace) -> None:
-    deleted = raylm.delete_records(options.folder, options.key)
-    if options.json:
-        print(json.dumps(dataclasses.asdict(deleted)))
-        return
-    requests = format_count(deleted.num_requests, "request")
-    lines = format_count(deleted.num_feedback, "line")
-    print(f"deleted {requests} and {lines} of feedback")
-    print("Token caches and run directories can contain copies (docs/feedback.md).")
 
 
 def _list_templates(options: Namespace) -> None:

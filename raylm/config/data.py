@@ -59,17 +59,6 @@ class SourceConfig(BaseConfig):
     """Branch, tag or commit of a hub dataset."""
     streaming: bool = True
     """Stream a hub dataset instead of downloading it first. Parts of splits are always downloaded."""
-    model: str | None = None
-    """For completions that a server has recorded (docs/feedback.md): use only those of this model, or of
-    MODEL:ADAPTER."""
-    rating: Literal[1, -1] | None = None
-    """For recorded completions: use only those with this rating."""
-    since: datetime.datetime | None = None
-    """For recorded completions: use only those from this time on, such as 2026-12-24 or 2026-12-24T18:00 (UTC)."""
-    until: datetime.datetime | None = None
-    """For recorded completions and feedback: use only those before this time. Default: the first start of the run."""
-    exclude_keys: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """For recorded completions and feedback: omit those of the API keys with these names."""
 
 
 class EvalSourceConfig(SourceConfig):

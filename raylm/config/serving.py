@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import ACCEPT_OBJECT, BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
 from raylm.config.placement import ActorPlacementConfig
@@ -131,19 +131,13 @@ class ModelArgs(ActorPlacementConfig):
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64.
     At least 64 for a folder of runs."""
-    record: AbsoluteLocation | None = None
-    """Folder in which the replicas record chats and the feedback on them (docs/feedback.md). With a YAML list of API
-    keys, only those of keys with `record: true`. Default: nothing is recorded."""
-    record_filter: Annotated[AbsoluteLocation, ACCEPT_OBJECT] | None = None
-    """Your own function, as `file.py:name`. It gets a copy of each record before it is written, and returns it with
-    other values, or None to drop it. In Python, also the function itself."""
     share_prefix_cache: bool = False
     """Let all API keys use one prefix cache. This saves time if they send the same system prompt, but a key can then
     test whether another has sent a text."""
     engine: dict[str, Any] = {}
     """Further engine and server arguments under vLLM's own names, with underscores, such as `enforce_eager`."""
 
-    @field_validator("adapter", "adapters", "record", "record_filter", mode="before")
+    @field_validator("adapter", "adapters", mode="before")
     @classmethod
     def read_none(cls, value: ValueT) -> ValueT | None:
         return None if value == "none" else value
@@ -154,10 +148,6 @@ class ModelArgs(ActorPlacementConfig):
             raise ValueError("tool_call_parser excludes engine.tool_call_parser. Remove one of them")
         if self.adapter is not None and self.adapters is not None:
             raise ValueError("adapter excludes adapters. Move the adapter into that folder, or remove one of them")
-        if self.record_filter and not self.record:
-            raise ValueError("record_filter needs record, the folder of the records. Set both, or both to none")
-        if self.record and "://" in self.record:
-            raise ValueError(f"record={self.record} is a URI. Set it to a folder, which all nodes share")
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"num_replicas=[{self.min_replicas}, {self.max_replicas}] must be [min, max]")
         return self

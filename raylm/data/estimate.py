@@ -19,7 +19,7 @@ from raylm.data.batching.split import select_held_out, select_part
 from raylm.data.sources.files import get_file_size
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import read_files
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -100,8 +100,6 @@ def estimate_dataset(
             reader = WindowReader(dataset, "raylm-plan")
             if reader.is_quick(0):
                 return _estimate_from_window(reader, config, num_windows=len(dataset.windows), seed=seed, where=where)
-        else:
-            count_unused_records(files)
     sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source))
     return _estimate_from_sample(sample, sources, files, config, seed=seed, where=where)
 

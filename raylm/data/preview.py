@@ -10,7 +10,7 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import count_unused_records, list_files
+from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 
 if TYPE_CHECKING:
@@ -47,7 +47,6 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
     config = config.model_copy(update=limits)
     files = list_files(config.train)
     tokenizer = source.load()
-    count_unused_records(files)
     row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
     for raw in read_files(range(len(files)), files, config, seed=0):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():

@@ -37,14 +37,10 @@ IMAGE_MARK = "\ufdd0"
 """Position of an image in the content of a message. Unicode reserves this character for internal use."""
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
-_PARTIAL_KEYS = ("prefill", "is_cut")
-MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id", *_PARTIAL_KEYS))
+MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
 """Supported keys of messages. Others are ignored and counted."""
 BLANK = "blank"
 """Reason for skipping a blank row of plain text. Such rows separate paragraphs, so they are not bad rows."""
-RECORDED = "recorded_"
-"""Prefix of the reasons for unused rows that a server has recorded. Its clients must not be able to stop a run, so
-these are not bad rows."""
 _LIKELY_ROLES = {
     "tool": "result|respons|output|observ|python|environment",
     "tool_call": "call",
@@ -70,8 +66,6 @@ class Message(TypedDict, total=False):
     tool_calls: in OpenAI's format, with the arguments as an object.
     train: False removes the loss.
     images: reference of the image at each IMAGE_MARK; None for the next image of the row.
-    prefill: the beginning of the content, which carries no loss. Only in the last assistant turn.
-    is_cut: whether the turn was truncated, and has no end token. Only in the last assistant turn.
     """
 
     role: str
@@ -82,8 +76,6 @@ class Message(TypedDict, total=False):
     tool_call_id: str
     train: bool
     images: list[str | None]
-    prefill: str
-    is_cut: bool
 
 
 class Conversation(TypedDict, total=False):
@@ -327,12 +319,6 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
             result[key] = check_text(message[key], f"{where}: {key}")
     if not _is_trained(message, where):
         result["train"] = False
-    if message.get("prefill"):
-        result["prefill"] = check_text(message["prefill"], f"{where}: prefill")
-        if not parts.text.startswith(result["prefill"]):
-            raise RowProblem(f"{where}: prefill is not the beginning of its content.")
-    if message.get("is_cut") is True:
-        result["is_cut"] = True
     return result
 
 

@@ -17,7 +17,7 @@ from raylm.data.duplicates.stats import TRAIN, count_near_duplicates
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
-from raylm.data.sources.resolve import count_unused_records, list_files
+from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -47,7 +47,6 @@ def compute_data_stats(
     near_duplicates: for data.train, each set of evaluation rows and each task: the number of `rows`, the `count` of
     near duplicates, `examples`, and the `problem` if they were not checked.
     rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
-    unused_records: number of recorded completions without a row, by reason, if there are any.
 
     is_online: whether the rows are prompts of online training, whose rewards may use other columns.
     tasks: name -> the questions that are searched for in the training rows, or the error of reading them.
@@ -65,8 +64,6 @@ def compute_data_stats(
         report.check_unused_content()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(report.rejected)}
     del counts["for_evaluation"]  # these statistics are computed before the split
-    if unused_records := count_unused_records(files):
-        counts["unused_records"] = unused_records
     all_heads = pa.concat_tables(heads)
     all_heads = all_heads.filter(pc.greater(all_heads["length"], 0))
     lengths = np.asarray(all_heads["length"])

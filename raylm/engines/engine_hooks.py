@@ -12,17 +12,11 @@ from raylm.engines.vllm_errors import make_validation_error
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams
-    from vllm.tokenizers import TokenizerLike
 
     from raylm.engines.vllm_types import AsyncLLM, EngineCoreRequest, RequestState
 
 Generate = Callable[..., AsyncGenerator["RequestOutput", None]]
 """`AsyncLLM.generate`: called with a prompt, SamplingParams, a request id and options."""
-
-
-def get_output_tokenizer(engine: "AsyncLLM") -> "TokenizerLike":
-    """Returns the tokenizer with which the engine decodes its outputs. No method returns this instance."""
-    return engine.output_processor.tokenizer
 
 
 def runs_on_cpu(engine: "AsyncLLM") -> bool:

@@ -109,11 +109,7 @@ class ApiClient:
         """
         import openai
 
-        # raylm's server would record the questions of a test, and a later run could train on them.
-        body: dict[str, Any] = {}
-        if self.is_vllm and not isinstance(prompt, str):
-            body["store"] = False
-        body |= {**options, **(options.get("extra_body") or {}), "extra_body": None}
+        body: dict[str, Any] = {**options, **(options.get("extra_body") or {}), "extra_body": None}
         arguments = {key: body.pop(key) for key in _CLIENT_OPTIONS if key in body}
         arguments["extra_body"] = {key: value for key, value in body.items() if value is not None}
         try:

@@ -19,12 +19,12 @@ from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
-from raylm.data.sources.resolve import SourceFile, count_unused_records
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import serialize_reward_arguments
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.formatting import format_count, join_names
+from raylm.utils.formatting import join_names
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +151,6 @@ class SourceRow:
 def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
     """Returns the rows of a dataset. limit: maximum number of rows. They are spread evenly over the dataset, because
     many datasets are sorted by subject. Raises DataError for a file that cannot be read."""
-    count_unused_records(files)
     raw = ((index, row) for index, file in enumerate(files) for row in read_rows(file.path, file.options))
     rows = [SourceRow(number, index, row) for number, (index, row) in enumerate(raw)]
     for row in rows:
@@ -192,12 +191,8 @@ def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
 def build_dataset_questions(
     config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> list[Question]:
-    """Returns the rows of a dataset as questions of a generative task. Raises DataError.
-
-    Recorded rows that give no prompt are skipped with a warning, because clients have written them.
-    """
+    """Returns the rows of a dataset as questions of a generative task. Raises DataError."""
     questions = []
-    skipped: list[DataError] = []
     for row in rows:
         file = files[row.file]
         template = file.template or config.template
@@ -213,11 +208,8 @@ def build_dataset_questions(
                 remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
         except Exception as error:
-            refusal = DataError(format_position(file.path, row.raw.index, row.raw.line), str(as_row_problem(error)))
-            if not file.options.recorded:
-                raise refusal from None
-            skipped.append(refusal)
-            continue
+            position = format_position(file.path, row.raw.index, row.raw.line)
+            raise DataError(position, str(as_row_problem(error))) from None
         messages = [dict(message) for message in dataset_prompt.messages] or [
             {"role": "user", "content": dataset_prompt.text}
         ]
@@ -229,10 +221,6 @@ def build_dataset_questions(
         arguments = serialize_reward_arguments(loaded, messages, options)
         question = Question(row.number, (prompt,), (), (dataset_prompt.expected,), 0, row=arguments, options=options)
         questions.append(question)
-    if skipped and not questions:
-        raise skipped[0]
-    if skipped:
-        logger.warning("Skipped %s. The first: %s", format_count(len(skipped), "recorded prompt"), skipped[0])
     return questions
 
 

@@ -22,7 +22,7 @@ from raylm.data.formats.content import NO_REWARDS
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.presets import read_template
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
@@ -107,7 +107,6 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_engine_keys(config.engine, RESERVED)
     files = list_files(config.data, "the setting data")
     _check_output_is_no_input(config, files)
-    count_unused_records(files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)

@@ -22,7 +22,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import split_completions
 from raylm.data.schema import RowProblem, as_row_problem, build_conversation, load_json, parse_messages
 from raylm.data.sources.readers import RawRow
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
 from raylm.data.tokenization.encoder import TokenSequence
@@ -77,7 +77,6 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
     check_output(config.output)
     files = list_files(config.data, "the setting data")
-    count_unused_records(files)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)

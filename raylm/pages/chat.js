@@ -1,4 +1,4 @@
-// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses only OpenAI's API and `v1/feedback`.
+// The chat of `raylm serve` and `raylm ui` (chat.html.jinja). It uses only OpenAI's API.
 
 // One input for one or two conversations.
 class ChatPanel extends HTMLElement {
@@ -231,17 +231,14 @@ class ChatConversation {
   }
 }
 
-// One response, with its thinking and its rating. update: applies a function that changes the element.
+// One response, with its thinking. update: applies a function that changes the element.
 class ChatResponse {
-  #model
   #update
-  #id
   #content = new Text()
   #thinking = new Text()
   #details = create("details", {hidden: true}, create("summary", {}, "Thinking"), this.#thinking)
 
   constructor(model, update) {
-    this.#model = model
     this.#update = update
     const content = create("div", {className: "chat-content"}, this.#content)
     const properties = {className: "chat-response", ariaBusy: "true"}
@@ -254,7 +251,6 @@ class ChatResponse {
       const finishReason = await this.#stream(request, signal)
       if (finishReason === "length") this.#addNote("Cut off: the response has reached max tokens or the end of the context.")
       else if (!this.#content.data) this.#addNote("The response is empty.")
-      this.#offerRating()
     } catch (error) {
       if (signal.aborted) this.#addNote("Stopped.")
       else this.#add(create("p", {className: "error", role: "alert"}, error.message))
@@ -269,7 +265,6 @@ class ChatResponse {
     for await (const event of readServerEvents(await call("v1/chat/completions", {json: request, signal}))) {
       if (event.error) throw Error(event.error.message)
       const [choice] = event.choices
-      this.#id = event.id
       finishReason ??= choice?.finish_reason
       this.#update(() => {
         this.#thinking.appendData(choice?.delta?.reasoning ?? "")
@@ -287,38 +282,6 @@ class ChatResponse {
 
   #addNote(text) {
     this.#add(create("p", {className: "muted"}, text))
-  }
-
-  // Adds buttons that rate or correct the response, if the server records feedback.
-  async #offerRating() {
-    const isRecorded = await call(`v1/feedback?model=${encodeURIComponent(this.#model)}`).then(() => true, () => false)
-    if (!isRecorded) return
-    const bar = create("div", {className: "row"})
-    const refusal = create("div")
-    const createButton = (text, title, onclick) => create("button", {title, onclick}, text)
-    const rate = async feedback => {
-      try {
-        await call("v1/feedback", {json: {id: this.#id, model: this.#model, ...feedback}})
-        bar.replaceChildren(create("span", {className: "badge good"}, "Recorded, thank you."))
-        refusal.replaceChildren()
-      } catch (error) {
-        this.#update(() => showError(refusal, error))
-      }
-    }
-    const correct = () => {
-      const better = create("textarea", {ariaLabel: "Better response", value: this.#content.data})
-      const save = createButton("Save", "Record the better response", () => rate({rating: -1, better: better.value.trim()}))
-      const cancel = createButton("Cancel", "", () => bar.replaceChildren(...buttons))
-      this.#update(() => bar.replaceChildren(better, save, cancel))
-      better.focus()
-    }
-    const buttons = [
-      createButton("Good", "Rate as a good response", () => rate({rating: 1})),
-      createButton("Bad", "Rate as a bad response", () => rate({rating: -1})),
-      createButton("Edit", "Write a better response", correct),
-    ]
-    bar.append(...buttons)
-    this.#add(create("div", {}, bar, refusal))
   }
 }
 

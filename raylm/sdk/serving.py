@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from raylm.config.load import Overrides
     from raylm.config.serving import ServeConfig
     from raylm.config.ui import UiConfig
-    from raylm.data.sources.records import DeletedRecords
     from raylm.serving.deploy import Deployment
     from raylm.serving.server import Endpoint
     from raylm.serving.verify import Verification
@@ -130,24 +129,3 @@ def verify(url: str, model: str | Path, api_key: str | None = None) -> Verificat
     from raylm.serving.verify import verify_server
 
     return verify_server(url, Path(model).expanduser(), api_key)
-
-
-def delete_records(folder: str | Path, key: str) -> DeletedRecords:
-    """Deletes the recorded chats and feedback of one API key, as `raylm data delete` does (docs/feedback.md).
-
-    Args:
-        folder: `record` of a server, which can keep running.
-        key: Name of the API key.
-
-    Returns:
-        The numbers of deleted records.
-
-    Raises:
-        DataError: The folder has no records of the key, or cannot be rewritten.
-
-    Example:
-        print(raylm.delete_records("traffic", "alice").num_requests)
-    """
-    from raylm.data.sources.records import delete_records as delete_from_files
-
-    return delete_from_files(Path(folder).expanduser(), key)

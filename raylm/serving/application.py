@@ -76,13 +76,7 @@ def build_application(
         deployment = keep_running_options(_make_model_deployment(EngineReplica, model))
         engines[model.deployment] = deployment.bind(model.args, model.adapters, plan=plan_with_removed)
     routes = [
-        EngineRoute(
-            model.deployment,
-            model.names,
-            scales_to_zero=model.args.min_replicas == 0,
-            is_recorded=model.args.record is not None,
-        )
-        for model in plan.models
+        EngineRoute(model.deployment, model.names, scales_to_zero=model.args.min_replicas == 0) for model in plan.models
     ]
     cors = _make_cors_options([model.args.engine for model in plan.models])
     gateway = serve.deployment(

@@ -15,7 +15,6 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.folder import is_adapter, read_config_json
 from raylm.models.rope import check_lengths
 from raylm.serving.engine_check import describe_template_mismatch
-from raylm.utils.imports import load_function
 from raylm.utils.placement import Demand, Node, find_shortage, raise_or_wait
 from raylm.utils.sockets import bind_port
 
@@ -23,18 +22,13 @@ logger = logging.getLogger(__name__)
 
 
 def check_servable_model(args: ModelArgs, folder: str) -> None:
-    """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit or a
-    `record_filter` that cannot be loaded.
+    """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit.
 
     folder: the model's folder or hub id.
     """
     if is_adapter(folder):
         raise ModelError(args.model, "contains a LoRA adapter, not a full model.", "Serve the base model or an export.")
     check_lengths(folder, args.max_model_len, args.engine)
-    if args.record_filter:
-        load_function(args.record_filter, "record_filter")
-    if args.record:
-        logger.info("%s: chats are recorded in %s", args.model, args.record)
 
 
 _PURPOSES = {

@@ -11,11 +11,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from raylm.config.base import attach_objects
 from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
-from raylm.runs.fingerprint import File, fingerprint_content
 from raylm.runs.progress import show_phases
 from raylm.serving import revisions
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application
@@ -38,11 +36,9 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
-from raylm.utils.cluster import call_on_nodes, connect_to_ray, list_other_nodes
-from raylm.utils.code_files import find_code_files
+from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
-from raylm.utils.placement import list_nodes
 from raylm.utils.ray_internals import list_route_prefixes, read_started_cluster_address
 
 logger = logging.getLogger(__name__)
@@ -114,7 +110,6 @@ def _plan_next_version(
         _check_same_route_prefix(plan, previous)
         check_upgrade(previous, plan, explicit_settings)
         _check_same_topology(plan, previous)
-    _check_code_on_nodes(plan)
     check_other_applications(plan)
     return plan
 
@@ -139,8 +134,7 @@ def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> 
             if len(stored) < 2:
                 problem = f"the application {app_name!r} has no previous version."
                 raise ServingError("rollback", problem, "Deploy the version that you want.")
-            # A revision has only the name of a filter that is a Python object.
-            config = attach_objects(stored[-2].load_config({**changes, "app_name": app_name}), running)
+            config = stored[-2].load_config({**changes, "app_name": app_name})
             plan = _plan_next_version(config, running, list_explicit_overrides(changes))
             _replace_application(plan, current, begin_phase)
             restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))
@@ -265,31 +259,6 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
         difference = "the application runs with a gateway, and the new version without one."
         remedy = f"Set gateway=always. {remedy}"
     raise ServingError("gateway", f"{difference} Serve cannot change that in place.", remedy)
-
-
-def _check_code_on_nodes(plan: ServePlan) -> None:
-    """Raises ServingError if a node of its replicas has another version of the files of a `record_filter`.
-
-    Replicas read those of their node, so they would run other code than the plan's. A missing file is reported by the
-    replica that needs it.
-    """
-    filters = [model.args.record_filter for model in plan.models if model.args.record_filter]
-    paths = [str(file) for name in filters for file in find_code_files(name)]
-    if not paths:
-        return
-    expected = _fingerprint_files(paths)
-    nodes = list_nodes()
-    used = {node.id for model in plan.models if model.args.record_filter for node in model.args.placement.select(nodes)}
-    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in list_other_nodes() if node["NodeID"] in used}
-    for node, fingerprints in call_on_nodes(addresses, _fingerprint_files, paths).items():
-        for path, fingerprint in fingerprints.items():
-            if fingerprint != expected[path]:
-                problem = f"{path} has other content on the node {addresses[node]}."
-                raise ServingError("record_filter", problem, "Copy it to every node, or use a shared folder.")
-
-
-def _fingerprint_files(paths: Sequence[str]) -> dict[str, str]:
-    return {path: fingerprint_content(File(path)) for path in paths if os.path.isfile(path)}
 
 
 def _describe_running(app_name: str) -> Deployment:

@@ -28,7 +28,7 @@ from raylm.engines.vllm_engine import check_hub_weights, resolve_cpu_dtype
 from raylm.errors import ConfigError, RaylmError
 from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import check_cpu_lora_support
-from raylm.runs.fingerprint import Code, Model, fingerprint_content, fingerprint_engine_files
+from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
 from raylm.serving.checks import (
     check_cluster,
     check_placement_group,
@@ -37,7 +37,7 @@ from raylm.serving.checks import (
     check_tls,
     warn_about_model,
 )
-from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name, is_pooling
+from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
@@ -175,7 +175,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
     """Returns the arguments of each model, with its name and absolute paths.
 
     Keys next to `models` are the defaults of its entries. The two `engine` mappings are merged. If an entry has
-    `adapter` or `adapters`, it replaces the defaults of both. A default for `record` applies only to chat models.
+    `adapter` or `adapters`, it replaces the defaults of both.
     Raises ConfigError if an entry contradicts its defaults or a name is not unique, and ModelError if a path contains
     no model.
     """
@@ -193,11 +193,6 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         with _name_entry_in_errors(config, index, entry):
             settings["model"] = locate_model(find_exported_model(entry.model)).path
             model = load_config(ModelArgs, settings)
-            if model.record and is_pooling(model):
-                if "record" in explicit:
-                    problem = "stores chats, but this model computes embeddings or scores."
-                    raise ConfigError("record", problem, "Remove record and record_filter from its settings.")
-                model = model.model_copy(update={"record": None, "record_filter": None})
             if model.speculation:
                 model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
             for name in (get_served_name(model), *model.aliases):
@@ -229,11 +224,9 @@ def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
     because a replica loads their new versions while it runs.
     """
-    contents: list[Model | Code] = [Model(args.model, args.engine.get("revision"))]
+    contents = [Model(args.model, args.engine.get("revision"))]
     if args.speculation and args.speculation.model:
         contents.append(Model(args.speculation.model))
-    if args.record_filter:
-        contents.append(Code([args.record_filter]))
     fingerprints = [fingerprint_content(content) for content in contents]
     settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
     return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission)

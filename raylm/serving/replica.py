@@ -20,7 +20,6 @@ from fastapi import FastAPI
 from raylm.config.serving import ModelArgs
 from raylm.engines.engine_hooks import (
     export_engine_metrics,
-    get_output_tokenizer,
     refuse_failed_structured_outputs,
     refuse_tokens_without_embedding,
 )
@@ -52,8 +51,6 @@ from raylm.serving.middleware.usage import UsageMiddleware, track_engine_request
 from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
-from raylm.serving.recording.feedback import add_feedback_route
-from raylm.serving.recording.recorder import Recorder, RecordingMiddleware
 from raylm.serving.request_validation import add_request_validation
 
 logger = logging.getLogger("ray.serve")  # the replica's log
@@ -95,7 +92,6 @@ class Replica:
         self._args = args
         self._adapters = adapters or {}
         self._plan = plan
-        self._recorder = Recorder(args.record, args.record_filter) if args.record else None
         check_vllm(args.model)
         shorten_socket_paths()
         import_vllm()
@@ -147,11 +143,9 @@ class Replica:
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
-        name = get_served_name(self._args)
-        add_feedback_route(app, self._recorder, [name, *self._args.aliases])
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
-        app.middleware_stack = self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack(), name)
+        app.middleware_stack = self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack())
         vllm_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
@@ -162,11 +156,9 @@ class Replica:
         app.router.lifespan_context = lifespan
         return app
 
-    def _wrap_in_middleware(self, app: App, name: str) -> App:
+    def _wrap_in_middleware(self, app: App) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
-        tokenizer = get_output_tokenizer(self._engine)
-        app = RecordingMiddleware(app, name, self._recorder, tokenizer, self._server_args.default_chat_template_kwargs)
-        app = UsageMiddleware(app, self._engine, name)
+        app = UsageMiddleware(app, self._engine, get_served_name(self._args))
         if self._admission is None:
             return app
         if self._admission.access_log:

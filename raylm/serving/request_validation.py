@@ -13,7 +13,6 @@ from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 from raylm.serving.middleware.asgi import get_route
-from raylm.serving.recording.recorder import CHAT_ROUTE, assign_id
 
 if TYPE_CHECKING:
     from fastapi import FastAPI, Request
@@ -23,6 +22,7 @@ MAX_ENTRIES = 2048
 
 Without a limit, one small request could occupy the engine for hours.
 """
+_CHAT_ROUTE = "/v1/chat/completions"
 _GENERATING_ROUTES = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
 _LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
 _MAX_ITEMS = 1_000_000
@@ -59,10 +59,11 @@ def add_request_validation(
         if invalid:
             raise make_validation_error(invalid.message, invalid.parameter)
         remove_media_ids(body)
-        assign_id(raw_request.scope, body)
+        # vLLM looks up requests and stored responses by id, so a client must not be able to reuse another client's.
+        body.pop("request_id", None)
         if load_adapter is not None:
             await load_adapter(body.get("model"))
-        if watch_chat is not None and route == CHAT_ROUTE and raw_request.headers.get(IGNORE_DRIFT_HEADER) != "1":
+        if watch_chat is not None and route == _CHAT_ROUTE and raw_request.headers.get(IGNORE_DRIFT_HEADER) != "1":
             watch_chat(body)
 
     add_json_body_hook(app, validate)

@@ -58,12 +58,7 @@ class Revision:
         }
         server_changes = {key: value for key, value in changes.items() if key not in model_changes}
         stored = self.settings["config"]
-        stops_recording = changes.get("record", "") in (None, "none")
-        entries = []
-        for entry in stored["models"]:
-            if stops_recording:
-                entry = {**entry, "record_filter": None}
-            entries.append(load_config(ModelArgs, entry, model_changes))
+        entries = [load_config(ModelArgs, entry, model_changes) for entry in stored["models"]]
         config = load_config(ServeConfig, {**stored, "models": entries, "drop_names": []}, server_changes)
         if self.has_key and config.api_key_file is None and not load_admission_settings(config).keys:
             problem = "needs the API key in VLLM_API_KEY, which is not set."

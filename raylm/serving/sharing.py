@@ -1,11 +1,10 @@
 """Checks that an application fits next to the others on the same Serve.
 
-Each application has its own name, route prefix and folders of records. Serve sends a request to the application with
-the longest matching prefix. Host, port and proxy exist once, and belong to the program that has started Serve.
+Each application has its own name and route prefix. Serve sends a request to the application with the longest matching
+prefix. Host, port and proxy exist once, and belong to the program that has started Serve.
 """
 
 import logging
-import os
 from collections.abc import Collection, Mapping
 
 from raylm.config.serving import ServeConfig
@@ -41,14 +40,12 @@ def describe_application(app_name: str) -> str:
 
 
 def check_other_applications(plan: ServePlan) -> None:
-    """Raises ServingError if the plan would take requests from another application, lose requests to one, or record
-    into its folder. Warns if Serve runs at another address than the plan's."""
+    """Raises ServingError if the plan would take requests from another application or lose requests to one.
+    Warns if Serve runs at another address than the plan's."""
     config = plan.config
     route_prefixes = list_route_prefixes()
-    raylm_names = [name for name in list_raylm_applications() if name != config.app_name]
     if config.app_name not in route_prefixes:  # an upgrade keeps its prefix, whatever has been deployed since
-        _check_route_prefix(config.route_prefix, route_prefixes, raylm_names)
-    _check_record_folders(plan, raylm_names)
+        _check_route_prefix(config.route_prefix, route_prefixes, list_raylm_applications())
     proxy = find_proxy()
     if proxy is None:
         return
@@ -91,22 +88,3 @@ def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], r
         if name in raylm_names and prefix == other_prefix:
             remedy = f"{OWN_APPLICATION_REMEDY} If it is yours, raylm deploy upgrades it with app_name={name}."
         raise ServingError(f"route_prefix {prefix}", f"{problem} the {describe_application(name)}.", remedy)
-
-
-def _check_record_folders(plan: ServePlan, raylm_names: Collection[str]) -> None:
-    """Records name an API key only by its name, and ids are signed with the secret of the folder. So applications with
-    one folder could not keep the chats and the feedback of their clients apart."""
-    folders = _list_record_folders(plan)
-    if not folders:
-        return
-    for name in raylm_names:
-        other = find_target_plan(name)
-        if other is None:
-            logger.warning("Cannot tell whether the application %r records into %s too.", name, min(folders))
-        elif shared := folders & _list_record_folders(other):
-            problem = f"has the records of the {describe_application(name)}."
-            raise ServingError(f"record {min(shared)}", problem, "Use a separate folder for each application.")
-
-
-def _list_record_folders(plan: ServePlan) -> set[str]:
-    return {os.path.realpath(model.args.record) for model in plan.models if model.args.record}

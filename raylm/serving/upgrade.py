@@ -1,7 +1,7 @@
-"""Finds what an upgrade would remove from a running server: keys, limits, records, filters, adapters and names.
+"""Finds what an upgrade would remove from a running server: keys, limits, adapters and names.
 
-A deployment describes the whole server and inherits nothing, so a forgotten setting would open the server, or record
-without its privacy filter. Inheriting was rejected: the same command would then give different servers.
+A deployment describes the whole server and inherits nothing, so a forgotten setting would open the server. Inheriting
+was rejected: the same command would then give different servers.
 """
 
 import json
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.serving import LimitsConfig, ModelArgs, ServeConfig
+from raylm.config.serving import LimitsConfig, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
@@ -111,7 +111,7 @@ def _find_dropped_limits(running: ServePlan, plan: ServePlan, explicit: Collecti
 def _find_dropped_in_model(
     old: PlannedModel, running: ServePlan, plan: ServePlan, explicit: Collection[str]
 ) -> Iterator[_DroppedFeature]:
-    """Compares a running model with each model that gets one of its names or its records."""
+    """Compares a running model with each model that gets one of its names."""
     is_single = len(running.models) == len(plan.models) == 1
     dropped_names = _list_dropped_names(old, plan)
     # One list for all models, because a second `drop_names` on a command line would replace the first.
@@ -121,13 +121,10 @@ def _find_dropped_in_model(
     for index, new in enumerate(plan.models):
         keys = {key.removeprefix(f"models.{index}.") for key in explicit}
         entry = "" if len(plan.models) == 1 else str(new.args.name)
-        is_successor = is_single or not set(old.names).isdisjoint(new.names)
-        if is_successor:
+        if is_single or not set(old.names).isdisjoint(new.names):
             has_successor = True
             yield from _find_dropped_names(old, dropped_names, drop, entry)
             yield from _find_dropped_adapters(old, new, keys, entry)
-        if is_successor or (old.args.record and old.args.record == new.args.record):
-            yield from _find_dropped_recording(old.args, new.args, keys, entry)
     if dropped_names and not has_successor:
         settings = json.dumps(hide_secrets(old.args.model_dump(mode="json", exclude_defaults=True)))
         keep = f"deploy a YAML file whose `models` has {settings}"
@@ -163,17 +160,6 @@ def _find_dropped_adapters(
         yield _describe_dropped_setting("its adapter", "adapter", old.args.adapter, entry)
     if old.args.adapters and not new.args.adapters and "adapters" not in explicit:
         yield _describe_dropped_setting("its adapters", "adapters", old.args.adapters, entry)
-
-
-def _find_dropped_recording(
-    old: ModelArgs, new: ModelArgs, explicit: Collection[str], entry: str
-) -> Iterator[_DroppedFeature]:
-    if not new.record and "record" in explicit:
-        return
-    if old.record and not new.record:
-        yield _describe_dropped_setting("the recording", "record", old.record, entry)
-    if old.record_filter and not new.record_filter and "record_filter" not in explicit:
-        yield _describe_dropped_setting("the filter of its records", "record_filter", old.record_filter, entry)
 
 
 def _describe_dropped_setting(

@@ -177,7 +177,7 @@ def _fetch_token_ids(client: openai.OpenAI, name: str, prompt: str | list[dict[s
         if isinstance(prompt, str):
             return getattr(client.completions.create(prompt=prompt, **options).choices[0], "prompt_token_ids", None)
         headers = {IGNORE_DRIFT_HEADER: "1"}  # these messages differ from the training on purpose
-        response = client.chat.completions.create(messages=prompt, store=False, extra_headers=headers, **options)
+        response = client.chat.completions.create(messages=prompt, extra_headers=headers, **options)
         return getattr(response, "prompt_token_ids", None)
     except openai.BadRequestError:
         return []

@@ -7,17 +7,14 @@ runs/checkpoints/layout.py).
 import hashlib
 from collections.abc import Mapping
 from dataclasses import asdict
-from datetime import date, datetime
+from datetime import date
 from pathlib import Path
 from typing import Any
 
 from raylm.config.base import map_texts
-from raylm.config.data import SourceConfig
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
-from raylm.data.sources.feedback import is_recorded
-from raylm.data.sources.records import format_timestamp
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.runs.checkpoints.layout import CONTENT, EXPERTS, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
@@ -27,7 +24,6 @@ from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 _DATE = "data.date (in templates)"
-_UNTIL = "data.train (until)"
 _SETTINGS: dict[str, Any] = {
     "model": {"path", "rope"},
     "run": {"seed"},
@@ -91,7 +87,6 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         "adapter of the reference model": fingerprint_reference_adapter(config),
     }
     templates = [config.data.template, *(source.template for source in config.data.train)]
-    until = [format_timestamp(source.until) for source in config.data.train if source.until]
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
@@ -104,8 +99,6 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     if not config.data.train:
         fingerprint[SESSION] = True
     fingerprint[_DATE] = config.data.date.isoformat()
-    if until:
-        fingerprint[_UNTIL] = max(until)
     if not config.objective.is_online:  # the section then only affects evaluations
         fingerprint["rollout"] = None
     if teacher:
@@ -140,18 +133,15 @@ def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
     return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]
 
 
-def pin_dates(config: TrainConfig, fingerprint: Mapping[str, Any], *, now: datetime) -> TrainConfig:
-    """Sets `data.date` and the `until` of recorded chats to those of the run's first attempt, unless the user set them.
+def pin_date(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig:
+    """Sets `data.date` to the date of the run's first attempt, unless the user set it.
 
-    fingerprint: that of the earlier run. Empty for a new run, which uses the chats recorded until `now`.
+    fingerprint: the earlier run's fingerprint. Empty for a new run.
     """
-    until = datetime.fromisoformat(fingerprint[_UNTIL]) if _UNTIL in fingerprint else now
-    changes: dict[str, tuple[SourceConfig, ...] | date] = {}
-    for name in ("train", "eval"):
-        changes[name] = tuple(_pin_until(source, until) for source in getattr(config.data, name))
-    if _DATE in fingerprint and "date" not in config.data.model_fields_set:
-        changes["date"] = date.fromisoformat(fingerprint[_DATE])
-    return config.model_copy(update={"data": config.data.model_copy(update=changes)})
+    if _DATE not in fingerprint or "date" in config.data.model_fields_set:
+        return config
+    data = config.data.model_copy(update={"date": date.fromisoformat(fingerprint[_DATE])})
+    return config.model_copy(update={"data": data})
 
 
 def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig:
@@ -164,12 +154,6 @@ def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> Tr
         return config
     optimizer = config.optimizer.model_copy(update={"learning_rate": fingerprint["optimizer"]["learning_rate"]})
     return config.model_copy(update={"optimizer": optimizer})
-
-
-def _pin_until(source: SourceConfig, until: datetime) -> SourceConfig:
-    if source.until or not is_recorded(source):
-        return source
-    return source.model_copy(update={"until": until})
 
 
 def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:

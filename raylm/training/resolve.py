@@ -7,9 +7,8 @@ two stages of a start disagree. `resolve` also makes the checks that need no hea
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +20,6 @@ from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
-from raylm.data.sources.feedback import resolve_recorded_format
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, suggest_name
@@ -33,7 +31,7 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.fingerprint import pin_dates, pin_learning_rate
+from raylm.training.fingerprint import pin_date, pin_learning_rate
 from raylm.training.resume import find_origin, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
@@ -62,10 +60,9 @@ class ResolvedRun:
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
 
-def resolve(config: TrainConfig, *, now: datetime | None = None, needs_weights: bool = True) -> ResolvedRun:
+def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
 
-    now: a new run uses the chats that a server has recorded until this time. Default: the current time.
     needs_weights: False accepts model folders without weights, for `raylm plan`.
     """
     max_time_s = config.training.max_time_s
@@ -76,7 +73,7 @@ def resolve(config: TrainConfig, *, now: datetime | None = None, needs_weights: 
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
     earlier_fingerprint = read_earlier_fingerprint(config, run)
-    config = pin_dates(config, earlier_fingerprint, now=now or datetime.now(UTC))
+    config = pin_date(config, earlier_fingerprint)
     config = pin_learning_rate(config, earlier_fingerprint)
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
@@ -113,17 +110,12 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration with absolute paths of the files that a run reads, and the LoRA settings of
     `lora.adapter`. For callers that do not use the run directory."""
     data = config.data
-    row_kind = config.objective.spec.row_kind
     resume = config.training.resume
     teacher = config.objective.teacher
-
-    def resolve_sources(sources: Sequence[SourceConfig]) -> tuple[SourceConfig, ...]:
-        return tuple(resolve_recorded_format(_make_source_absolute(source), row_kind) for source in sources)
-
     changes: dict[str, dict[str, Any]] = {
         "data": {
-            "train": resolve_sources(data.train),
-            "eval": resolve_sources(data.eval),
+            "train": tuple(map(_make_source_absolute, data.train)),
+            "eval": tuple(map(_make_source_absolute, data.eval)),
             "template": _make_yaml_absolute(data.template),
         },
         "model": {"path": _make_absolute(config.model.path)},

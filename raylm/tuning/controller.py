@@ -93,7 +93,6 @@ class SweepController:
             "attempt",
             format=FORMAT,
             folder=folder,
-            until=trial_configs.until,
             metric=trial_configs.metric,
             has_method_rates=True,
         )

@@ -103,7 +103,6 @@ class SweepState:
     trials: dict[int, Trial] = field(default_factory=dict)
     seconds: float = 0.0
     folder: str = ""
-    until: float = 0.0
     metric: str = ""
     """Metric by which trials are compared. Empty for a sweep from a version that did not record it."""
     has_method_rates: bool = False
@@ -239,7 +238,6 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     if event == "attempt":
         end_attempt(state)
         state.folder = state.folder or details["folder"]
-        state.until = state.until or details.get("until", 0.0)
         state.metric = details.get("metric", "")
         state.has_method_rates = details.get("has_method_rates", False)
     elif event == "trial":

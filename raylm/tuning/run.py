@@ -17,6 +17,7 @@ from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objec
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
+from raylm.training.resolve import resolve
 from raylm.tuning.controller import SweepController
 from raylm.tuning.functions import check_functions, has_same_training
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
@@ -273,7 +274,7 @@ def _prepare_datasets(
 
     data = {}
     for config in list({compute_data_key(config): config for config in configs}.values())[:_MAX_DATASETS]:
-        resolved = check_before_start(trial_configs.resolve(config))
+        resolved = check_before_start(resolve(config))
         key = compute_data_key(resolved.config)
         folder = trial_configs.sweep_dir / "data" / key
         folder.mkdir(parents=True, exist_ok=True)

@@ -4,10 +4,9 @@ import hashlib
 import json
 import logging
 import random
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, date, datetime
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -80,8 +79,6 @@ class TrialConfigs:
         self._base = flatten_overrides(self.config.base)
         self._checked_settings: set[str] = set()
         state = read_journal(sweep_dir)
-        self.until = state.until if state.trials and state.until else time.time()
-        """Unix time of the first attempt. Trials train only on completions that a server recorded before it."""
         self._has_former_rates = bool(state.trials) and not state.has_method_rates
         self._check_keys()
         first_config = self._build_first_config()
@@ -245,16 +242,12 @@ class TrialConfigs:
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
             with _name_trial_in_errors(settings):
-                self.resolve(config)
+                resolve(config)
         for config, settings in pairs:
             _check_optimizer(config, settings)
         for config, settings in samples:
             self.check_trial(config, settings)
         return configs
-
-    def resolve(self, config: TrainConfig) -> ResolvedRun:
-        """Resolves the configuration of a trial. All trials use the same recorded completions. Raises RaylmError."""
-        return resolve(config, now=datetime.fromtimestamp(self.until, UTC))
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
         """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
@@ -262,7 +255,7 @@ class TrialConfigs:
         _check_optimizer(config, settings)
         relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
         with _name_trial_in_errors(settings):
-            resolved = self.resolve(config)
+            resolved = resolve(config)
             if relevant_settings not in self._checked_settings:
                 check_before_start(resolved)
         self._checked_settings.add(relevant_settings)

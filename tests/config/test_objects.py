@@ -17,12 +17,11 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import dump_yaml, find_section_class, load_config
 from raylm.config.reference import COMMAND_CONFIGS, iter_settings
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.config.serving import ServeConfig, load_serve_config
+from raylm.config.serving import load_serve_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
-from raylm.serving.plan import compute_replica_version, split_models
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.resolve import make_paths_absolute
@@ -54,7 +53,6 @@ CODE_SETTINGS: dict[str, tuple[type[BaseConfig], dict[str, Any]]] = {
     "rollout.environment": (TrainConfig, ONLINE),
     "rollout.agent": (TrainConfig, ONLINE),
     "rewards": (EvaluateConfig, {"model": "model", "data": "rows.jsonl"}),
-    "record_filter": (ServeConfig, {"model": "model", "record": "traffic"}),
 }
 """Setting that names code -> its configuration, and the other settings that it needs."""
 
@@ -71,7 +69,7 @@ def call_in_worker(config: object) -> object:
 def test_the_table_has_all_settings_that_name_code() -> None:
     settings = [setting for config_class in COMMAND_CONFIGS.values() for setting in iter_settings(config_class)]
     keys = {setting.key for setting in settings if "file.py:" in setting.text}
-    assert {key.removesuffix("[].path").removeprefix("models[].") for key in keys} == CODE_SETTINGS.keys()
+    assert {key.removesuffix("[].path") for key in keys} == CODE_SETTINGS.keys()
 
 
 @pytest.mark.parametrize("key", CODE_SETTINGS)
@@ -137,20 +135,6 @@ def test_checking_a_callback_leaves_its_class_connected_to_the_notebook(expressi
     assert isinstance(load_callback(config.training.callbacks[0]), notebook["Limit"])
     notebook["LIMIT"] = 2
     assert notebook["Limit"]().read() == 2
-
-
-def test_replicas_get_the_filter_and_restart_if_it_changes(tiny_model_dir: Path) -> None:
-    versions = []
-    for cell in (CELL, CELL, CELL.replace("40", "41")):
-        settings = {
-            "models": [{"model": tiny_model_dir}],
-            "record": Path("traffic"),
-            "record_filter": define(cell=cell),
-        }
-        (model,) = split_models(load_serve_config(settings))
-        versions.append(compute_replica_version(model))
-    assert call_in_worker(model) == 43
-    assert versions[0] == versions[1] != versions[2]
 
 
 @pytest.mark.parametrize("section", ["base", "set", "space"])

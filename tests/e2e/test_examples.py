@@ -14,7 +14,6 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.training.checks import check_run
-from tests.data.traffic import Traffic
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -29,21 +28,10 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_tiny_model(folder, max_position_embeddings=1024, **{NEW_TOKENS_KEY: [300, 3]})
 
 
-def _record_answers(folder: Path) -> Path:
-    """Writes rated answers as a server does."""
-    traffic = Traffic(folder)
-    for number in range(12):
-        traffic.answer(number, "yes")
-        traffic.rate(number, rating=1)
-    return folder
-
-
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
     overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
-    if path.stem == "feedback":
-        overrides["data.train"] = str(_record_answers(tmp_path / "traffic"))
     if load_config(TrainConfig, path).objective.teacher:
         overrides["objective.teacher"] = str(tiny)
     config = load_config(TrainConfig, path, overrides)

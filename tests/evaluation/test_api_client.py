@@ -139,13 +139,13 @@ def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
         "request_options": {"top_k": 1, "extra_body": {"a": 2}},
     }
     raylm.evaluate(sums(script, tmp_path) | settings)
-    expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2, "store": False}
+    expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2}
     expected["ignore_drift"] = "1"
     assert all(request.items() >= expected.items() for request in script.requests)
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_no_question_is_sent_while_it_is_unknown_whether_the_server_records(
+def test_no_question_is_sent_while_it_is_unknown_whether_the_server_is_vllm(
     script: Script, tmp_path: Path, status: int
 ) -> None:
     script.models = error(status, "Not now.")
@@ -154,7 +154,7 @@ def test_no_question_is_sent_while_it_is_unknown_whether_the_server_records(
     assert script.requests == []
     script.models = error(404, "There is no list.")
     raylm.evaluate(sums(script, tmp_path))
-    assert "store" not in script.requests[0]
+    assert "skip_special_tokens" not in script.requests[0]
 
 
 def test_the_variables_and_tool_calls_of_a_row_reach_the_server(script: Script, tmp_path: Path) -> None:

@@ -17,12 +17,10 @@ HTML = "<img src=x onerror=alert(1)><b>bold</b>"
 
 
 @pytest.mark.slow
-def test_a_later_run_is_compared_with_its_base_and_rated(
-    served_model_dir: Path, two_versions: Path, tmp_path: Path
-) -> None:
+def test_a_later_run_is_compared_with_its_base(served_model_dir: Path, two_versions: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     runs.mkdir()
-    settings = [f"adapters={runs}", f"record={tmp_path / 'traffic'}", "route_prefix=/llm", "dtype=float32"]
+    settings = [f"adapters={runs}", "route_prefix=/llm", "dtype=float32"]
     with running_server(served_model_dir, tmp_path, settings) as server:
         write_run(runs / "polite", str(served_model_dir), system=SYSTEM, adapter=two_versions / "v2")
         wait_until(lambda: f"{MODEL}:polite" in server.get("/v1/models").text, "the run is listed")
@@ -51,18 +49,13 @@ def test_a_later_run_is_compared_with_its_base_and_rated(
             page.get_by_role("button", name="Send").click()
 
             base, tuned = page.locator(".chat-side").all()
-            base.get_by_role("button", name="Bad").click()
-            tuned.get_by_role("button", name="Edit").click()
-            tuned.get_by_label("Better response").fill("A better one.")
-            tuned.get_by_role("button", name="Save").click()
             request = {"max_tokens": 6, "temperature": 0}
             prompt = [{"role": "user", "content": HTML}]
             sides = [(base, MODEL, [{"role": "system", "content": "Be brief."}, *prompt]), (tuned, "polite", prompt)]
             for side, model, messages in sides:
-                side.get_by_text("Recorded, thank you.").wait_for()
+                side.locator(".chat-response[aria-busy=false]").wait_for()
                 [expected] = server.client().chat.completions.create(model=model, messages=messages, **request).choices
                 assert side.locator(".chat-prompt").text_content() == HTML
                 assert side.locator(".chat-content").text_content() == expected.message.content
                 assert side.get_by_text("Cut off").is_visible() == (expected.finish_reason == "length")
             assert page.locator(".chat-log :is(img, b)").count() == 0
-    assert any(b"A better one." in file.read_bytes() for file in (tmp_path / "traffic").rglob("*") if file.is_file())

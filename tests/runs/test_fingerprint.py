@@ -102,8 +102,6 @@ ROWS = [
     Row("serve", "speculation.model", "second", SECOND, {"speculation.method": "draft_model"}),
     Row("serve", "adapter", "adapters/polite", ADAPTER),
     Row("serve", "adapters", "adapters", ADAPTER),
-    Row("serve", "record_filter", FUNCTION, "identity_code.py", {"record": "traffic"}),
-    Row("serve", "record_filter", FUNCTION, HELPER, {"record": "traffic", "gateway": "always"}),
     Row("serve", "api_key_file", "key", "key"),
     Row("serve", "engine", {"chat_template": "chat.jinja"}, "chat.jinja"),
     Row("serve", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),

@@ -15,12 +15,10 @@ from tests.waiting import wait_until
 LIMITED_KEY = "s3cret-" + "l" * 24
 PRIVATE_KEY = "s3cret-" + "p" * 24
 KEYS = f"""
-- {{name: main, key: {KEY}, record: true}}
+- {{name: main, key: {KEY}}}
 - {{name: limited, key: {LIMITED_KEY}, requests_per_minute: 2, tokens_per_minute: 60000}}
 - {{name: private, key: {PRIVATE_KEY}}}
 """
-PRIVACY_FILTER = f"{Path(__file__).parents[2]}/examples/alignment/privacy.py:clean"
-"""Replaces mail addresses with `[mail]`."""
 SENTINEL = "sentinel of a prompt"
 
 

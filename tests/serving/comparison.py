@@ -56,7 +56,6 @@ def normalised(value: Any, key: str = "") -> Any:
     if isinstance(value, float):
         return round(value, _DECIMALS)
     if isinstance(value, str):
-        value = re.sub(r"<dict of \d+ items>", "<dict>", value)  # a server that records adds `request_id` to a body
         return re.sub(r"(chatcmpl|cmpl|resp|msg|call|fc|rs|modelperm|chatcmpl-tool)[-_][0-9a-f-]{8,}", r"\1-*", value)
     return value
 

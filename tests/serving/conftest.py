@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.serving.admission_support import KEYS, PRIVACY_FILTER
+from tests.serving.admission_support import KEYS
 from tests.serving.servers import ENGINE, Running, running_server
 from tests.suites import SharedProcesses
 
@@ -34,13 +34,7 @@ class SharedServer:
             engine = [f"engine.{key}={json.dumps(value)}" for key, value in ENGINE.items()]
             folder = self._folders.mktemp("server")
             (folder / "keys.yaml").write_text(KEYS)
-            settings = [
-                "dtype=float32",
-                f"api_key_file={folder / 'keys.yaml'}",
-                f"record={folder / 'traffic'}",
-                f"record_filter={PRIVACY_FILTER}",
-                *engine,
-            ]
+            settings = ["dtype=float32", f"api_key_file={folder / 'keys.yaml'}", *engine]
             server = running_server(self._model, folder, settings)
             self._running = self._stack.enter_context(server)
         return self._running

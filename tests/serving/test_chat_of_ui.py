@@ -24,15 +24,13 @@ def client(server: Running, tmp_path: Path) -> Iterator[OpenAI]:
         yield OpenAI(base_url=f"{url}/v1", api_key="token of the ui", max_retries=0, http_client=http)
 
 
-def test_the_openai_client_lists_chats_and_rates(client: OpenAI, server: Running) -> None:
+def test_the_openai_client_lists_models_and_chats(client: OpenAI, server: Running) -> None:
     assert [model.id for model in client.models.list()] == [MODEL]
     expected = server.client().chat.completions.create(**REQUEST).choices[0].message
     chunks = client.chat.completions.create(**REQUEST, stream=True)
     assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks) == expected.content
     completion = client.chat.completions.create(**{**REQUEST, "messages": [*HELLO, expected, *HELLO]})
-    assert client.get(f"/feedback?model={MODEL}", cast_to=object) == {"recorded": True}
-    feedback = {"id": completion.id, "better": "Hello."}
-    assert client.post("/feedback", body=feedback, cast_to=object) == {"id": completion.id}
+    assert completion.model == MODEL
     with pytest.raises(BadRequestError, match="temperature"):
         client.chat.completions.create(**{**REQUEST, "temperature": -1})
 

@@ -27,10 +27,7 @@ from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from examples.vision.tiny import COLORS
-from raylm.config.data import SourceConfig
 from raylm.data.formats.images import as_data_url
-from raylm.data.sources.readers import read_rows
-from raylm.data.sources.resolve import list_files
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.errors import RaylmError
 from raylm.utils.cluster import connect_to_ray
@@ -50,13 +47,7 @@ COMPLETIONS = {
 """Run -> prompt -> the completion that it trains."""
 PICTURES = ("red", "blue")
 ABOUT_PICTURE = "What color is this?"
-FILTER = """
-import json
-
-def clean(record):
-    return json.loads(json.dumps(record).replace("ann@example.org", "[mail]"))
-"""
-OPERATIONS = ("serve", "verify", "record", "evaluate", "drift")
+OPERATIONS = ("serve", "verify", "evaluate", "drift")
 INT4_REFUSALS = dict.fromkeys(OPERATIONS, "a CPU with AVX-512") if cpu_lacks("avx512f") else {}
 
 
@@ -82,7 +73,7 @@ MODELS = {
         "full",
         "full",
         {"engine": {"runner": "pooling", "convert": "embed"}},
-        refusals={"record": "computes embeddings", "evaluate": "An embedding model"},
+        refusals={"evaluate": "An embedding model"},
     ),
 }
 
@@ -139,7 +130,6 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
     for color in PICTURES:
         Image.new("RGB", (32, 32), COLORS[color]).save(folder / f"{color}.png")
         pictures.append({"prompt": f"<image>{ABOUT_PICTURE}", "completion": color, "images": [f"{color}.png"]})
-    (folder / "privacy.py").write_text(FILTER)
     (folder / "key").write_text(KEY)
     with patch.dict(os.environ, ALL_INSTRUCTIONS), connect_to_ray(None, num_cpus=8):
         train(folder, "full", base, [])
@@ -151,13 +141,11 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
 
 
 def configure(runs: Path, layout: Layout, *, force: str = "") -> dict[str, Any]:
-    """Returns the configuration of a server. force: a model that is served and records even if its row refuses it."""
+    """Returns the configuration of a server. force: a model that is served even if its row refuses it."""
     entries = []
     for name in layout.names:
         model = MODELS[name]
         entry = {"model": f"FOLDER/{model.folder}", "name": name, **model.settings}
-        if name == force or "record" not in model.refusals:
-            entry |= {"record": f"FOLDER/traffic/{layout.route}-{name}", "record_filter": "FOLDER/privacy.py:clean"}
         if name == force or "serve" not in model.refusals:
             entries.append(entry)
     config = {"models": entries, "gateway": "always"} if layout.route == "gateway" else entries[0]
@@ -197,7 +185,6 @@ class Cell:
     """A model on a running server. name: a key of MODELS. output: an empty folder."""
 
     name: str
-    route: str
     url: str
     runs: Path
     output: Path
@@ -226,11 +213,6 @@ class Cell:
         messages: list[Any] = [{"role": "user", "content": content}]
         return self.client().chat.completions.create(model=self.served_name, messages=messages, **options)
 
-    def send_feedback(self, **body: Any) -> None:
-        headers = {"authorization": f"Bearer {KEY}"}
-        response = httpx.post(f"{self.url}/v1/feedback", json=body, headers=headers, timeout=60, **PLAIN)
-        assert response.status_code == 200, response.text
-
 
 def check_serve(cell: Cell) -> None:
     """The server gives the trained completions, or the embeddings that transformers computes from the export."""
@@ -242,9 +224,9 @@ def check_serve(cell: Cell) -> None:
         np.testing.assert_allclose(served.embedding, hidden / hidden.norm(), atol=1e-4)
         return
     for prompt, completion in COMPLETIONS[cell.model.run].items():
-        assert cell.chat(prompt, store=False).choices[0].message.content == completion
+        assert cell.chat(prompt).choices[0].message.content == completion
     for color in PICTURES if cell.name == "images" else ():
-        assert cell.chat(ABOUT_PICTURE, color, store=False).choices[0].message.content == color
+        assert cell.chat(ABOUT_PICTURE, color).choices[0].message.content == color
 
 
 def check_verify(cell: Cell) -> None:
@@ -259,29 +241,6 @@ def check_verify(cell: Cell) -> None:
     assert near_miss.verdict == "no", near_miss.text
 
 
-def check_record(cell: Cell) -> None:
-    """Feedback on filtered chats becomes a training step of the model's run."""
-    picture = PICTURES[0] if cell.name == "images" else None
-    cell.send_feedback(id=cell.chat("hello").id, rating=1)
-    private = cell.chat("I am ann@example.org", picture, n=2, temperature=1)
-    cell.send_feedback(id=private.id, index=1, better="hello ann@example.org")
-    traffic = cell.runs / f"traffic/{cell.route}-{cell.name}"
-    assert not [file for file in cell.runs.glob("traffic/*/*") if "ann@example.org" in file.read_text()]
-    [file] = list_files([SourceConfig(path=str(traffic), format="conversation")])
-    rows = [json.loads(str(row.text)) for row in read_rows(file.path, file.options)]
-    completions = {row["completion"][0]["content"] for row in rows}
-    assert completions == {COMPLETIONS[cell.model.run]["hello"], "hello [mail]"}
-    config = {
-        "model.path": str(cell.runs / cell.model.run / "export"),
-        "data": {"train": str(traffic), "max_seq_len": 128},
-        "run.dir": str(cell.output / "run"),
-        "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
-        "export.enabled": False,
-        "metrics.report_to": [],
-    }
-    assert in_driver.train(config).data["used"] == 2
-
-
 def check_evaluate(cell: Cell) -> None:
     """The model solves the task of its own run, and no other."""
     tasks = {}
@@ -293,7 +252,7 @@ def check_evaluate(cell: Cell) -> None:
         tasks[run]["max_tokens"] = 16
     (cell.output / "tasks.yaml").write_text(yaml.safe_dump({"tasks": tasks}))
     config = {"model": cell.address, "tasks": str(cell.output / "tasks.yaml"), "output": str(cell.output / "evals")}
-    config["request_options"] = {"temperature": 0, "store": False}
+    config["request_options"] = {"temperature": 0}
     accuracies = {
         result.task: score.value for result in raylm.evaluate(config).results for score in result.scores.values()
     }
@@ -315,10 +274,10 @@ def check_drift(cell: Cell) -> None:
         client.embeddings.create(model=cell.served_name, input="hello", timeout=120)
         assert count() == 0
         return
-    cell.chat("hello", store=False, max_tokens=1)
+    cell.chat("hello", max_tokens=1)
     assert count() == before
     messages: list[Any] = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "hello"}]
-    options: dict[str, Any] = {"model": cell.served_name, "messages": messages, "max_tokens": 1, "store": False}
+    options: dict[str, Any] = {"model": cell.served_name, "messages": messages, "max_tokens": 1}
     client.chat.completions.create(**options, timeout=120)
     list(client.chat.completions.create(**options, stream=True, timeout=120))
     assert count() == before + 2
@@ -327,7 +286,6 @@ def check_drift(cell: Cell) -> None:
 CHECKS = {
     "serve": check_serve,
     "verify": check_verify,
-    "record": check_record,
     "evaluate": check_evaluate,
     "drift": check_drift,
 }
@@ -354,12 +312,11 @@ def test_cell(
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
     refusals = MODELS[name].refusals
     if operation not in refusals:
-        CHECKS[operation](Cell(name, layout.route, servers.start(layout), runs, tmp_path))
-    elif operation == "record" or "serve" in refusals:
+        CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))
+    elif "serve" in refusals:
         with pytest.raises(RaylmError, match=refusals[operation]), raylm.serve(configure(runs, layout, force=name)):
             pass
-        assert not (runs / f"traffic/{layout.route}-{name}").exists()
     else:
         with pytest.raises(RaylmError, match=refusals[operation]):
-            CHECKS[operation](Cell(name, layout.route, servers.start(layout), runs, tmp_path))
+            CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))
         assert not (tmp_path / "evals").exists()

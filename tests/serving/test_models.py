@@ -54,17 +54,6 @@ def test_keys_next_to_the_list_are_defaults_of_its_entries() -> None:
     assert (second.kv_cache_gib, second.engine) == (3, {"seed": 2, "stream_interval": 4})
 
 
-def test_a_default_for_record_applies_only_to_models_that_chat() -> None:
-    embeddings = {"model": "b", "engine": {"runner": "pooling"}}
-    models = split_models(args({"model": "a"}, embeddings, record="/traffic", record_filter="/privacy.py:clean"))
-    assert [(model.record, model.record_filter) for model in models] == [
-        ("/traffic", "/privacy.py:clean"),
-        (None, None),
-    ]
-    with pytest.raises(ConfigError, match=r"models.1 \(b\): record: stores chats, but this model computes embeddings"):
-        split_models(args({"model": "a"}, {**embeddings, "record": "/traffic"}))
-
-
 def test_an_entrys_own_adapters_replace_the_shared_ones() -> None:
     first, second = split_models(args({"model": "a", "adapter": "/x"}, {"model": "b"}, adapters="/all"))
     assert (first.adapter, first.adapters) == ("/x", None)

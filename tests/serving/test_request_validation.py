@@ -7,8 +7,9 @@ from typing import Any
 
 import httpx
 import pytest
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI, Request
 
+from raylm.serving.middleware.usage import UsageMiddleware
 from raylm.serving.request_validation import (
     add_request_validation,
     check_tools,
@@ -16,6 +17,7 @@ from raylm.serving.request_validation import (
     find_too_many_entries,
     remove_media_ids,
 )
+from tests.serving.middleware.test_usage import Engine
 
 
 @pytest.mark.parametrize(
@@ -141,3 +143,22 @@ def test_ids_of_images_are_removed_on_all_routes(body: str, is_removed: bool) ->
     content = json.loads(body.replace("PART", '{"image_url": null, "uuid": "a"}'))
     remove_media_ids(content)
     assert ("uuid" not in str(content)) == is_removed
+
+
+def test_no_id_that_a_client_chooses_reaches_a_route(tokenizer: Any) -> None:
+    from vllm.entrypoints.serve.utils.api_utils import validate_json_request
+
+    app = FastAPI()
+    add_request_validation(app, supports_auto_tool_choice=True)
+
+    @app.post("/v1/chat/completions", dependencies=[Depends(validate_json_request)])
+    async def echo(request: Request) -> dict[str, Any]:
+        return {"header": request.headers.get("x-request-id"), "body": await request.json()}
+
+    async def ask() -> httpx.Response:
+        transport = httpx.ASGITransport(UsageMiddleware(app, Engine(tokenizer), "m"))
+        body = {"request_id": "mine", "messages": [{"content": [{"type": "image_url", "uuid": "theirs"}]}]}
+        async with httpx.AsyncClient(transport=transport, base_url="http://t") as client:
+            return await client.post("/v1/chat/completions", json=body, headers={"X-Request-Id": "mine"})
+
+    assert asyncio.run(ask()).json() == {"header": None, "body": {"messages": [{"content": [{"type": "image_url"}]}]}}

@@ -6,12 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from raylm.cli import main
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig, load_serve_config
-from raylm.data.sources.records import read_lines
 from raylm.errors import ServingError
 from raylm.serving import build_app, revisions
 from raylm.serving.application import _make_model_deployment, build_application
@@ -27,7 +25,6 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
-from raylm.serving.status import find_application
 from tests.ports import free_port
 from tests.waiting import wait_until
 
@@ -148,25 +145,24 @@ def test_an_application_of_another_program_is_never_changed(url: str, served_mod
 
 
 def test_a_command_names_the_application_of_another_team_and_leaves_it(
-    url: str, served_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    url: str, served_model_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Serve has decided its name and its prefix, as for a YAML file. Its engine waits for CPUs."""
     model = str(served_model_dir)
-    theirs = {"model": model, "name": "lisa", "record": str(tmp_path / "a"), "graceful_shutdown_timeout_s": 0}
+    theirs = {"model": model, "name": "lisa", "graceful_shutdown_timeout_s": 0}
     start(build_app(ServeArgs.model_validate({**theirs, "num_cpus": 99})), "DEPLOYING", "support", "/a")
     named = r"application 'support' at /a \(serves lisa\)"
     for plan, words, message in (
         (plan_endpoint, "app_name=support route_prefix=/b", f"already runs an {named}"),
         (plan_endpoint, "route_prefix=/a", f"is in use by the {named}"),
         (plan_deployment, "route_prefix=/a/metrics", f"would take requests from the {named}"),
-        (plan_deployment, f"route_prefix=/b record={tmp_path}/a", f"has the records of the {named}"),
         (plan_deployment, "app_name=support", f"would move the {named}"),
         (plan_deployment, "app_name=support route_prefix=/a name=tools", "the model name lisa"),
     ):
         with pytest.raises(ServingError, match=message) as refusal:
             plan(load_serve_config(model, words.split()))
         assert "delete" not in str(refusal.value).lower()
-    plan_endpoint(load_serve_config(model, ["route_prefix=/a/b", f"record={tmp_path}/b"]))
+    plan_endpoint(load_serve_config(model, ["route_prefix=/a/b"]))
     upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a"]))
     for command in (roll_back, delete_deployment):
         with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
@@ -183,33 +179,3 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
     assert main(["deploy", "--status", "--json"]) == 0
     [listed] = json.loads(capsys.readouterr().out)["applications"]
     assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])
-
-
-@pytest.mark.slow
-def test_new_replicas_run_the_changed_filter(url: str, served_model_dir: Path, tmp_path: Path) -> None:
-    """The change is in a module that the filter imports, and Serve's own interface has started the first version."""
-    rules = tmp_path / "privacy_rules.py"
-    rules.write_text("WORD = 'Ann'\n")
-    (tmp_path / "privacy.py").write_text(
-        "import json\nfrom privacy_rules import WORD\n"
-        "def clean(record):\n    return None if WORD in json.dumps(record['request']) else record\n"
-    )
-    traffic = tmp_path / "traffic"
-    settings = {"model": str(served_model_dir), "name": "m", "kv_cache_gib": 0.1, "engine": {"enforce_eager": True}}
-    settings |= {"record": str(traffic), "record_filter": f"{tmp_path}/privacy.py:clean"}
-    config = load_serve_config(settings)
-    start(build_app(ServeArgs.model_validate(settings)), "DEPLOYING")
-    wait_until(
-        lambda: find_application(DEFAULT_APP_NAME).status == "RUNNING",
-        "the engine answers",
-        timeout_s=300,
-        interval_s=0.5,
-    )
-    rules.write_text("WORD = 'Bob'\n")
-    assert deploy_app(config).before == [1]
-    for name in ("Ann", "Bob"):
-        body = {"model": "m", "messages": [{"role": "user", "content": name}], "max_tokens": 2}
-        httpx.post(f"{url}/v1/chat/completions", json=body, trust_env=False, timeout=60).raise_for_status()
-    records = [json.loads(line) for line in read_lines(traffic)]
-    assert [record["request"] for record in records if record.get("dropped")] == [{}]
-    assert [record["request"]["messages"][0]["content"] for record in records if record["request"]] == ["Ann"]

@@ -1,6 +1,5 @@
 """An upgrade removes nothing from a running server that its command does not drop."""
 
-import os
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,22 +7,17 @@ from typing import Any
 
 import pytest
 
-from raylm.config.load import parse_overrides
 from raylm.config.serving import ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.revisions import add_revision
 from raylm.serving.running_plan import _add_key_from_environment
-from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
-from raylm.utils.imports import load_function
+from raylm.serving.upgrade import check_upgrade, list_explicit_settings
 from raylm.utils.placement import Node
 from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
-FILTER = "record=traffic record_filter=privacy.py:clean"
-EVERYTHING = f"{FILTER} api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_request_mib=1"
-FILTERED = {"model": "b", "record": "traffic", "record_filter": "privacy.py:clean"}
+EVERYTHING = "api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_request_mib=1"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -35,7 +29,6 @@ def folder(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
         (folder / run / "export").symlink_to(served_model_dir)
     build_adapter(folder / "root" / "polite", served_model_dir, seed=1)
     (folder / "key").write_text("s3cret")
-    (folder / "privacy.py").write_text("def clean(record):\n    return record\n")
     with pytest.MonkeyPatch.context() as patched:
         patched.chdir(folder)
         yield
@@ -65,13 +58,16 @@ def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
         ("a", "b name=tools", "the model name a", """'drop_names=["a"]'"""),
         ("a aliases=[c,d]", "a aliases=[d]", "the aliases c", """'drop_names=["c"]'"""),
         ("a aliases=[c]", "b drop_names=c", "the model name a", """'drop_names=["c", "a"]'"""),
-        ("a record=traffic", "a", "the recording", "record=none"),
-        (f"a {FILTER}", "a record=elsewhere", "the filter", "record_filter=none"),
         ("a adapters=root", "a adapter=root/polite", "its adapters", "adapters=none"),
         ("a adapter=root/polite", "a", "its adapter", "adapter=none"),
         ("a limits.tokens_per_minute=9", "a limits.max_concurrent=1", "a limit", "limits.tokens_per_minute=none"),
         ("a limits.max_request_mib=1", "a", "a limit", "limits.max_request_mib=16.0"),
-        ({"models": [{"model": "a"}, FILTERED]}, "b name=a", "the model b", """'drop_names=["b"]'"""),
+        (
+            {"models": [{"model": "a"}, {"model": "b", "adapters": "root"}]},
+            "b name=a",
+            "the model b",
+            """'drop_names=["b"]'""",
+        ),
     ],
 )
 def test_a_loss_stops_the_upgrade_unless_it_is_dropped(running: Any, command: str, lost: str, drop: str) -> None:
@@ -86,12 +82,12 @@ def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
     running = plan_of(f"a {EVERYTHING}")
     with pytest.raises(ServingError) as refusal:
         upgrade(running, "b")
-    assert str(refusal.value).count("To drop") == 8
+    assert str(refusal.value).count("To drop") == 6
     assert "s3cret" not in str(refusal.value)
     command = f"b {str(refusal.value).rpartition('add: ')[2]}"
     upgrade(running, command)
     assert plan_of(command) == running  # both runs have the same export
-    upgrade(running, "b drop_names=[a,c] api_key_file=none record=none adapters=none limits=none")
+    upgrade(running, "b drop_names=[a,c] api_key_file=none adapters=none limits=none")
 
 
 def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,40 +153,10 @@ def test_a_key_in_the_environment_of_a_deployment_is_kept(monkeypatch: pytest.Mo
     upgrade(running, "a")
 
 
-def test_each_model_behind_a_gateway_keeps_its_own_filter() -> None:
-    running = plan_of({"models": [{"model": "a"}, FILTERED]})
-    upgrade(running, {"models": [FILTERED, {"model": "b", "name": "a"}]})
-    unfiltered = {"model": "b", "record": "traffic"}
-    with pytest.raises(ServingError, match="the filter of its records, in the entry b of models"):
-        upgrade(running, {"models": [{"model": "a", "record_filter": None}, unfiltered]})
-    with pytest.raises(ServingError, match="the filter of its records, in the entry c of models"):
-        upgrade(running, {"models": [{"model": "a"}, {**unfiltered, "name": "c"}], "drop_names": "b"})
-    upgrade(running, {"models": [{"model": "a"}, {**unfiltered, "record_filter": "none"}]})
-
-
-@pytest.mark.parametrize("overrides", [f"{FILTER} api_key_file=key", "record=none api_key_file=none"])
-def test_only_its_own_settings_let_a_rollback_drop_something(overrides: str) -> None:
-    [revision] = add_revision([], plan_of("a api_key_file=none record=none"))
-
-    def roll_back(words: list[str]) -> None:
-        changes = parse_overrides(ServeConfig, words)
-        plan = plan_server(revision.load_config(changes), [Node({"CPU": 8})])
-        check_upgrade(plan_of(f"a {FILTER} api_key_file=key"), plan, list_explicit_overrides(changes))
-
-    with pytest.raises(ServingError, match=r"(?s)its API keys.*the recording.*the filter"):
-        roll_back([])
-    roll_back(overrides.split())
-
-
-def test_a_filter_is_not_loaded_from_old_bytecode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python compares only size and time, which some tools keep when they copy a file."""
-    import py_compile
-
-    helper = tmp_path / "marker_of_filter.py"
-    helper.write_text("MARKER = 'old'")
-    py_compile.compile(str(helper))
-    before = helper.stat()
-    helper.write_text("MARKER = 'new'")
-    os.utime(helper, ns=(before.st_atime_ns, before.st_mtime_ns))
-    (tmp_path / "marking.py").write_text("from marker_of_filter import MARKER\nclean = lambda: MARKER")
-    assert load_function(f"{tmp_path}/marking.py:clean", "record_filter")() == "new"
+def test_each_model_behind_a_gateway_keeps_its_own_adapters() -> None:
+    with_adapters = {"model": "b", "adapters": "root"}
+    running = plan_of({"models": [{"model": "a"}, with_adapters]})
+    upgrade(running, {"models": [with_adapters, {"model": "b", "name": "a"}]})
+    with pytest.raises(ServingError, match="its adapters, in the entry b of models"):
+        upgrade(running, {"models": [{"model": "a", "adapters": None}, {"model": "b"}]})
+    upgrade(running, {"models": [{"model": "a"}, {"model": "b", "adapters": "none"}]})

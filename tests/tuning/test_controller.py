@@ -157,12 +157,6 @@ def test_a_resumed_sweep_starts_with_unfinished_trials_and_skips_ended_ones(sett
     assert [start(third) for _ in range(4)] == [1, 2, 3, None]
 
 
-def test_a_resumed_sweep_uses_the_recorded_completions_of_its_first_attempt(settings: dict[str, Any]) -> None:
-    first = make_controller(settings)
-    start(first)
-    assert make_trial_configs(settings).until == first.state.until > 0
-
-
 LORA = {"training.method": "lora"}
 SUGGESTED = {"optimizer.learning_rate": "suggested"}
 DECAYS = {"optimizer.weight_decay": {"choice": [0.1]}}

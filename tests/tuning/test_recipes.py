@@ -7,6 +7,7 @@ import pytest
 from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.optim.registry import OPTIMIZERS
+from raylm.training.resolve import resolve
 from raylm.tuning.run import _prepare_datasets, outline_sweep
 from raylm.tuning.trial_configs import TrialConfigs, compute_data_key, inline_base
 from tests.tiny import build_tiny_model
@@ -71,7 +72,7 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
     validation_digests = set()
     trained = {}
     for trial in trials:
-        data = datasets[compute_data_key(trial_configs.resolve(trial).config)]
+        data = datasets[compute_data_key(resolve(trial).config)]
         assert data.evaluation
         validation_digests.add(data.evaluation[0].compute_digest())
         trained[trial.data.train_ratio, trial.run.seed] = set(data.table.stored["index"].to_pylist())

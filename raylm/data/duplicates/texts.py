@@ -74,7 +74,7 @@ def _extract_text(row: ParsedRow) -> RowText:
     if row.kind == "text2text":
         return RowText(*row.text_pair)
     if row.kind == "tokens":
-        ids, labels, _ = row.tokens
+        ids, labels = row.tokens
         prompt = [token for token, label in zip(ids, labels, strict=True) if label == IGNORE_INDEX]
         completion = [label for label in labels if label != IGNORE_INDEX]
         return RowText(" ".join(map(str, prompt)), " ".join(map(str, completion)), is_tokens=True)

@@ -91,7 +91,7 @@ def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequ
     frequent = list(universal)
     fixed_prompts: set[tuple[str, str]] = set()
     fixed_systems: set[str] = set()
-    for sample in chain.from_iterable(_separate_tokens(_sample(texts)) for texts in datasets):
+    for sample in (_sample(texts) for texts in datasets if texts):
         prompts = Counter((text.prompt, text.images) for text in sample)
         fixed_prompts.update(key for key, count in prompts.items() if count >= _find_min_rows(_FREQUENT, len(sample)))
         systems = Counter(text.system for text in sample)
@@ -136,13 +136,6 @@ def draw_sample(total: int, count: int) -> list[int]:
 
 def _sample(texts: Sequence[RowText]) -> list[RowText]:
     return [texts[index] for index in draw_sample(len(texts), SAMPLE_ROWS)]
-
-
-def _separate_tokens(sample: Sequence[RowText]) -> list[list[RowText]]:
-    """Returns the rows of text and those of token ids, if there are any. The records of a server have both, and their
-    template is in nearly all rows only within each kind."""
-    kinds = sorted({text.is_tokens for text in sample})
-    return [[text for text in sample if text.is_tokens == kind] for kind in kinds]
 
 
 def _find_shingles(sample: Sequence[RowText], fraction: float) -> np.ndarray:

@@ -8,7 +8,7 @@ are validated here.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from pydantic import JsonValue
 
@@ -55,7 +55,6 @@ from raylm.data.schema import (
     build_conversation,
     describe_type,
     get_messages,
-    get_optional_text,
     get_required_text,
     parse_conversation,
     parse_messages,
@@ -68,7 +67,7 @@ MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
 """Keys of the lists of messages in the value of a parsed row."""
 
 
-RowValue = str | tuple[str, str] | tuple[list[int], list[int], str] | Mapping[str, Any]
+RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, Any]
 """Value of a parsed row. Its kind determines the member of the union."""
 
 
@@ -79,7 +78,7 @@ class ParsedRow:
     kind, value: one of the following. `text`, `text_pair`, `tokens` and `fields` return the value with its exact type.
     - `text`: a string
     - `text2text`: (input, output)
-    - `tokens`: (input_ids, labels, text of the trained tokens)
+    - `tokens`: (input_ids, labels)
     - `conversation`: a Conversation
     - `image_text`: a Conversation whose messages have `images`
     - `preference`: {"prompt", "chosen", "rejected"} as messages, and optionally "margin"
@@ -111,16 +110,14 @@ class ParsedRow:
     @property
     def text_pair(self) -> tuple[str, str]:
         """Input and output of a `text2text` row."""
-        assert isinstance(self.value, tuple), self.kind
-        assert len(self.value) == 2, self.kind
-        return self.value
+        assert self.kind == "text2text", self.kind
+        return cast("tuple[str, str]", self.value)
 
     @property
-    def tokens(self) -> tuple[list[int], list[int], str]:
-        """Input ids, labels, and text of the trained tokens of a `tokens` row."""
-        assert isinstance(self.value, tuple), self.kind
-        assert len(self.value) == 3, self.kind
-        return self.value
+    def tokens(self) -> tuple[list[int], list[int]]:
+        """Input ids and labels of a `tokens` row."""
+        assert self.kind == "tokens", self.kind
+        return cast("tuple[list[int], list[int]]", self.value)
 
     @property
     def fields(self) -> Mapping[str, Any]:
@@ -373,10 +370,7 @@ _scored = _make_parser("scored", parse_scored)
 
 
 def _parse_tokens(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    """Parses token ids and labels in the form that transformers' models use. Padding is removed.
-
-    trained_text: text of the tokens with labels, with which the tokenizer is checked.
-    """
+    """Parses token ids and labels in the form that transformers' models use. Padding is removed."""
     ids = instance["input_ids"]
     labels = instance.get("labels", instance["input_ids"])
     if not isinstance(ids, list):
@@ -395,7 +389,7 @@ def _parse_tokens(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     kept = [position for position, is_token in enumerate(attention_mask) if is_token]
     kept_ids = [ids[position] for position in kept]
     kept_labels = [labels[position] for position in kept]
-    return ParsedRow("tokens", (kept_ids, kept_labels, get_optional_text(instance, "trained_text")))
+    return ParsedRow("tokens", (kept_ids, kept_labels))
 
 
 def _parse_image_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:

@@ -207,10 +207,10 @@ class PieceSource:
             raise DataError(format_path(self.files[piece.file].path), problem, remedy) from None
 
     def _compute_key(self, group: tuple[int, ...]) -> str:
-        """Returns the name of the cached list of the pieces of some files. Empty if they are not cached: if changes
-        cannot be detected, and for recorded chats, which `raylm data delete` must be able to remove."""
+        """Returns the name of the cached list of the pieces of some files. Empty if the cache is off or their
+        changes cannot be detected."""
         files = [self.files[index] for index in group]
-        if self.config.cache is False or any(file.options.recorded for file in files):
+        if self.config.cache is False:
             return ""
         versions = [_read_version(file) for file in files]
         if not all(versions):
@@ -269,9 +269,8 @@ def _is_plain_json_lines(path: str) -> bool:
 
 
 def _find_stored_size(file: SourceFile) -> int | None:
-    """Returns the bytes of a local file or an object. None for the web, the hub and recorded chats. Raises
-    DataError."""
-    if file.options.recorded or get_scheme(file.path) not in ("", *ARROW_SCHEMES):
+    """Returns the bytes of a local file or an object. None for the web and the hub. Raises DataError."""
+    if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
         return None
     try:
         with as_os_error():

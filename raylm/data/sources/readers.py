@@ -17,10 +17,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from pydantic import JsonValue
 
-from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
-from raylm.data.sources.feedback import RecordReader
 from raylm.data.sources.files import get_suffix, open_bytes
 from raylm.errors import first_line, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
@@ -66,13 +64,12 @@ class RawRow:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Options of a hub dataset. recorded: the configuration of a folder of recorded chats, with its filters."""
+    """Options of a hub dataset."""
 
     config: str | None = None
     split: str = "train"
     revision: str | None = None
     streaming: bool = True
-    recorded: SourceConfig | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -81,9 +78,6 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
         with as_os_error():
             if get_scheme(path) == "hf":
                 yield from _read_hub(path, options or ReadOptions())
-            elif options and options.recorded:
-                rows = enumerate(RecordReader(path, options.recorded).rows())
-                yield from (RawRow(index, 0, row.text, format=row.format) for index, row in rows)
             elif reader := READERS.get(get_suffix(path)):
                 yield from reader(path)
             else:

@@ -1,13 +1,11 @@
 """Lists the files of the configured datasets, and how each is read."""
 
-import hashlib
 import json
 import logging
 import os
 import re
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
 from itertools import islice
@@ -17,8 +15,7 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
-from raylm.data.schema import RowProblem, parse_if_json
-from raylm.data.sources.feedback import RecordReader, describe_counts, is_recorded
+from raylm.data.schema import parse_if_json
 from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, read_rows
 from raylm.errors import DataError, suggest_name
@@ -74,17 +71,10 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
         check_format(source.format, format_path(source.path))
-        recorded = source if is_recorded(source) else None
-        options = ReadOptions(source.config, source.split, source.revision, source.streaming, recorded)
-        if recorded:
-            format_name = "auto"  # each recorded row has its format
-            paths = [str(Path(source.path).expanduser().resolve())]
-        else:
-            format_name = source.format
-            paths = _list_paths(source.path, setting)
-        for path in paths:
+        options = ReadOptions(source.config, source.split, source.revision, source.streaming)
+        for path in _list_paths(source.path, setting):
             file = SourceFile(
-                path, number, format_name, source.columns, source.weight, source.template, options, source
+                path, number, source.format, source.columns, source.weight, source.template, options, source
             )
             files.append(file)
     seen: set[tuple[str, ReadOptions | None]] = set()
@@ -98,32 +88,10 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
                 "List each file once. To repeat its rows, set a weight above 1.",
             )
         seen.add(key)
-        if not file.options.recorded:
-            check_readable(file.path)
+        check_readable(file.path)
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
-
-
-def count_unused_records(files: Sequence[SourceFile]) -> dict[str, int]:
-    """Logs the recorded completions that give no row, by reason, and returns their numbers in all folders.
-
-    Each command calls it once, because rows are read several times, in part, or by other processes.
-    """
-    total = Counter[str]()
-    for file in files:
-        if not file.options.recorded:
-            continue
-        reader = RecordReader(file.path, file.options.recorded)
-        with suppress(RowProblem, OSError):  # reported when the rows are read
-            for _ in reader.rows():
-                pass
-        if reader.unused:
-            logger.warning("%s: recorded completions that are not used: %s", file.path, describe_counts(reader.unused))
-        for name in sorted(set(file.options.recorded.exclude_keys) - reader.keys):
-            logger.warning("%s: exclude_keys has %r, but no record has this key", file.path, name)
-        total += reader.unused
-    return dict(total)
 
 
 def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
@@ -150,10 +118,6 @@ def fingerprint_rows(file: SourceFile) -> str:
     """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
     if get_scheme(file.path) == HUB_SCHEME:
         return _find_hub_commit(file)
-    if file.options.recorded:  # the server may still write to the folder
-        return hashlib.sha256(
-            "".join(row.text or "" for row in read_rows(file.path, file.options)).encode()
-        ).hexdigest()
     return fingerprint_file(file.path)
 
 

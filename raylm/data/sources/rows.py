@@ -15,7 +15,6 @@ from raylm.data.sources.readers import RawRow, format_position, read_rows
 from raylm.data.sources.resolve import (
     NUM_FIRST_ROWS,
     SourceFile,
-    count_unused_records,
     list_files,
     select_first_local_files,
 )
@@ -50,7 +49,6 @@ class FileRow:
 def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
     files = list_files(sources)
-    count_unused_records(files)
     for file in files:
         yield from _iterate_file(file, role_map)
 

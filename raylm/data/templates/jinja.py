@@ -111,7 +111,7 @@ def list_variables(source: str) -> frozenset[str]:
 
 def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
-    served = {key: value for key, value in message.items() if key not in ("train", "images", "prefill", "is_cut")}
+    served = {key: value for key, value in message.items() if key not in ("train", "images")}
     if thinking := message.get("reasoning"):
         served["reasoning_content"] = thinking
     return served

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
     from transformers import PreTrainedTokenizerBase
 
-_NON_WORD = re.compile(r"\W")
-
 
 @dataclass(frozen=True, slots=True)
 class TokenSequence:
@@ -59,15 +57,6 @@ class Encoder:
         self._token_bytes = _compute_byte_lengths(tokenizer)
         special = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
-
-    def is_text(self, ids: np.ndarray, text: str) -> bool:
-        """Returns whether tokens begin with a text, apart from white space, punctuation and control tokens, which
-        servers may omit."""
-        if not text:
-            return True
-        expected = _NON_WORD.sub("", text)
-        decodings = (self._tokenizer.decode(ids, skip_special_tokens=skip) for skip in (True, False))
-        return any(_NON_WORD.sub("", decoded).startswith(expected) for decoded in decodings)
 
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """Returns the tokens of each row, or the problem of a row that cannot be encoded.

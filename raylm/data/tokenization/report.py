@@ -20,7 +20,7 @@ from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import describe_column
-from raylm.data.schema import BLANK, RECORDED
+from raylm.data.schema import BLANK
 from raylm.data.sources.advice import ContentCounter, UnusedContent
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
@@ -145,10 +145,6 @@ class DataReport:
             raise DataError(where, f"no row can be used{detail}.", first_bad_row)
         if problem := describe_bad_ratio(self.used, self.rejected_by_reason, max_bad_ratio):
             raise DataError(where, problem, first_bad_row)
-        if skipped := [row for row in bad_rows if row.reason.startswith(RECORDED)]:
-            num_skipped = sum(self.rejected_by_reason[reason] for reason in {row.reason for row in skipped})
-            count_text = format_count(num_skipped, "recorded row")
-            logger.warning("%s: %s skipped. The first: %s %s", where, count_text, skipped[0].where, skipped[0].problem)
         self.warn_about_omitted(where)
 
     def warn_about_omitted(self, where: str) -> None:
@@ -218,12 +214,8 @@ def _add_counts(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, 
 
 
 def describe_bad_ratio(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
-    """Returns the problem if too many rows are rejected, else "". Blank and recorded rows are not bad."""
-    counts = {
-        reason: count
-        for reason, count in rejected_by_reason.items()
-        if reason != BLANK and not reason.startswith(RECORDED)
-    }
+    """Returns the problem if too many rows are rejected, else "". Blank rows are not bad."""
+    counts = {reason: count for reason, count in rejected_by_reason.items() if reason != BLANK}
     num_bad = sum(counts.values())
     num_rows = num_used + num_bad
     if num_bad <= max_bad_ratio * num_rows:
@@ -299,8 +291,7 @@ def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRo
     """Raises DataError for the problem of a whole file."""
     if head["index"] < 0:
         raise DataError(format_path(file.path), head["problem"])
-    prefix = RECORDED if file.options.recorded else ""
-    return RejectedRow(file.path, head["index"], prefix + head["reason"], head["problem"], head["line"])
+    return RejectedRow(file.path, head["index"], head["reason"], head["problem"], head["line"])
 
 
 def _find_unused_content(

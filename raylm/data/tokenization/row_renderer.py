@@ -15,7 +15,6 @@ from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.schema import RowProblem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
-from raylm.data.templates.partial_turns import mark_partial_turn
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
 from raylm.data.templates.traits import ChatTraits
@@ -120,7 +119,6 @@ class RowRenderer:
         sequences = rendering.sequences
         if replaced:
             sequences = [restore_tokens(sequence, replaced) for sequence in sequences]
-        sequences = [mark_partial_turn(sequence, conversation["messages"], end_tokens) for sequence in sequences]
         sequences = _set_loss_flags(sequences, conversation["messages"], self._config.loss_on)
         if any("images" in message for message in conversation["messages"]):
             sequences = self._images.insert(sequences, conversation["messages"], self._files[file].path)

@@ -232,8 +232,7 @@ class RowTokenizer:
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:
         """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
-        *arrays, text = row.tokens
-        ids, labels = (np.array(values, np.int64) for values in arrays)
+        ids, labels = (np.array(values, np.int64) for values in row.tokens)
         if len(ids) and not 0 <= ids.min() <= ids.max() < self._vocab_size:
             raise RowProblem(
                 f"has token ids from {ids.min()} to {ids.max()}, but the tokenizer has only {self._vocab_size} tokens.",
@@ -241,11 +240,6 @@ class RowTokenizer:
             )
         self._images.check_ids(ids)
         mask = labels != IGNORE_INDEX
-        if not self._encoder.is_text(ids[mask], text):
-            raise RowProblem(
-                "has the tokens of another model.",
-                "Train the model that generated the completion, or set format=conversation to use its text.",
-            )
         mask[:1] = False  # nothing predicts the first token
         return TokenSequence(ids.astype(np.int32), mask)
 

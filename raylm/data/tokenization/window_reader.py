@@ -26,7 +26,7 @@ from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_roo
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import set_file
-from raylm.data.sources.resolve import SourceFile, count_unused_records, list_files
+from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import PiecePart, assign_windows, count_rows_before
 from raylm.data.tokenization.piece_tokenizer import (
     PieceTokenizer,
@@ -88,7 +88,6 @@ def open_dataset(
     prompts: set if the rows are read as prompts. They are not cached, because their tokens name the path of the file.
     in_one_window: whether to ignore `data.window_bytes`.
     """
-    count_unused_records(files)
     root = resolve_cache_root(config.cache)
     config = config.model_copy(update={"cache": root or False})  # for processes with another working directory
     tokenizer = source.load()

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, TypedDict
 
 from raylm.config.serving import ModelArgs
-from raylm.serving.middleware.asgi import CONSENT, DISCONNECT, KEY_NAME, App, Message, Scope, Send
+from raylm.serving.middleware.asgi import DISCONNECT, KEY_NAME, App, Message, Scope, Send
 from raylm.serving.plan import ServePlan
 from raylm.serving.replica import Replica
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle
 
 _ASGI_KEYS = ("type", "http_version", "method", "scheme", "path", "raw_path", "query_string", "client", "server")
-_FORWARDED_KEYS = (*_ASGI_KEYS, "root_path", CONSENT, KEY_NAME)
+_FORWARDED_KEYS = (*_ASGI_KEYS, "root_path", KEY_NAME)
 
 
 class ForwardedRequest(TypedDict):

@@ -42,7 +42,6 @@ from raylm.serving.middleware.asgi import (
 )
 from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import ServePlan
-from raylm.serving.recording.completion_ids import parse_id, tag_model
 from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
 
@@ -66,8 +65,6 @@ class EngineRoute:
     """Names that clients send as `model`, with `name` first."""
     scales_to_zero: bool = False
     """Whether the model can be scaled down to no replica."""
-    is_recorded: bool = False
-    """Whether chats are recorded, so that the engine accepts feedback."""
 
 
 class RoutedEngine(NamedTuple):
@@ -140,8 +137,6 @@ class GatewayApp:
     def __init__(self, engines: list[RoutedEngine], cors: Mapping[str, Any]) -> None:
         self._engines = engines
         self._by_name = {name: engine for engine in engines for name in engine.route.names}
-        self._by_tag = {tag_model(name): engine for name, engine in self._by_name.items()}
-        self._default = next((engine for engine in engines if engine.route.is_recorded), engines[0])
         self._cors = CORSMiddleware(self, **cors)
         self._are_up = TtlCache(self._check_engines, _HEALTH_TTL_S)
 
@@ -161,18 +156,11 @@ class GatewayApp:
             await self._cors.preflight_response(Headers(scope=scope))(scope, receive, send)
             return
         body = await Request(scope, receive).body()
-        content = _parse_json_object(body)
-        name = (
-            content.get("model") or _read_model_from_form(body) or _read_model_from_query(scope)
-        )  # /metrics?model=NAME
+        name = _read_model_from_json(body) or _read_model_from_form(body) or _read_model_from_query(scope)
         engine = self._find_engine(name)
         needs_name = scope["method"] == "POST" or get_route(scope) == "/metrics"
-        if scope["method"] == "POST" and get_route(scope) == "/v1/feedback":
-            completion_id = parse_id(content.get("id"))
-            # Only the engine that has generated the completion accepts the id.
-            engine = self._by_tag.get(completion_id.model_tag, self._default) if completion_id else self._default
-        elif engine is None and not name and not needs_name:
-            engine = self._default  # for routes such as /version, which are the same in all engines
+        if engine is None and not name and not needs_name:
+            engine = self._engines[0]  # for routes such as /version, which are the same in all engines
         if engine is not None:
             await run_while_connected(_forward(engine, scope, body, send), receive)
             return
@@ -229,7 +217,7 @@ async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) ->
         bodies = await handle.broadcast("fetch_body", request).results_async(timeout_s=_LIST_TIMEOUT_S)
         return list(json.loads(bodies[0])["data"])
     except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
-        # From `owned_by`, `raylm evaluate` knows that it can ask not to be recorded.
+        # From `owned_by`, `raylm evaluate` knows that it can send vLLM's own parameters.
         return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
 
 
@@ -272,13 +260,13 @@ async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) 
                 return
 
 
-def _parse_json_object(body: bytes) -> Mapping[str, Any]:
-    """Returns the JSON object in the body, or an empty one if there is none. The engine refuses invalid JSON."""
+def _read_model_from_json(body: bytes) -> JsonValue:
+    """Returns `model` from a JSON object, or None for any other body. The engine refuses invalid JSON."""
     try:
         content = json.loads(body)
     except (ValueError, RecursionError):
-        return {}
-    return content if isinstance(content, dict) else {}
+        return None
+    return content.get("model") if isinstance(content, dict) else None
 
 
 def _read_model_from_form(body: bytes) -> str | None:
@@ -288,5 +276,6 @@ def _read_model_from_form(body: bytes) -> str | None:
 
 
 def _read_model_from_query(scope: Scope) -> str | None:
+    """Returns `model` from a URL such as /metrics?model=NAME."""
     values = parse_qs(scope.get("query_string", b"").decode("latin-1")).get("model")
     return values[0] if values else None

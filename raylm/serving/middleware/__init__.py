@@ -5,14 +5,12 @@
    and the queue (queue.py). It also applies the timeout, serves the chat page (raylm/pages/), and reports each
    request (access_log.py, metrics.py).
 3. Only if the server has a gateway (../gateway/): stage 2 runs there, and the request is forwarded to a replica.
-4. `UsageMiddleware` (usage.py): counts tokens, separates the prefix caches of API keys, and aborts cancelled requests.
-5. `RecordingMiddleware` (../recording/recorder.py): records chat completions.
-6. vLLM's own middleware.
-7. Validation of the JSON body (../request_validation.py), which also loads the requested LoRA adapter (../lora/).
-8. vLLM's route.
+4. `UsageMiddleware` (usage.py): counts tokens, separates the prefix caches of API keys, hides the client's request id
+   from vLLM, and aborts cancelled requests.
+5. vLLM's own middleware.
+6. Validation of the JSON body (../request_validation.py), which also loads the requested LoRA adapter (../lora/).
+7. vLLM's route.
 
-The stages share data in three ways. Stage 2 puts the name of the API key and its consent to recording into the ASGI
-scope. Stage 4 sends token counts back to stage 2 as ASGI messages of a custom type (both in asgi.py). Stage 5 reads the
-token ids from a context variable of stage 4. Stage 7 leaves a function there that compares a chat with the training
-rows (../drift/) when it reaches the engine.
+Stage 2 puts the API key's name into the ASGI scope, and stage 4 sends token counts back to stage 2 as ASGI messages of
+a custom type (both in asgi.py).
 """

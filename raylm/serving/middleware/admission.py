@@ -18,7 +18,6 @@ from raylm.pages.render import render, render_document
 from raylm.serving.middleware.access_log import log_request
 from raylm.serving.middleware.api_keys import ApiKey, authenticate, read_api_keys
 from raylm.serving.middleware.asgi import (
-    CONSENT,
     DISCONNECT,
     KEY_NAME,
     USAGE,
@@ -183,12 +182,8 @@ class AdmissionMiddleware:
         if key is not None:
             context.log["key"] = key.name
             context.scope[KEY_NAME] = key.name
-            if key.record:
-                context.scope[CONSENT] = key.name
         elif self._settings.keys:
             return False
-        else:
-            context.scope[CONSENT] = ""
         context.rate_limiter = self._rate_limiters[context.log["key"]]
         return True
 

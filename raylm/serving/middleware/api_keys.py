@@ -35,15 +35,11 @@ class ApiKey:
     digest: bytes
     requests_per_minute: int | None = None
     tokens_per_minute: int | None = None
-    record: bool = False
-    """Whether a server with `record` records the chats of this key."""
 
     def __repr__(self) -> str:
         """Returns a text that changes with the key, but shows neither the key nor its digest."""
         short_hash = hashlib.sha256(self.digest).hexdigest()[:8]
-        return (
-            f"ApiKey({self.name!r}, {short_hash}, {self.requests_per_minute}, {self.tokens_per_minute}, {self.record})"
-        )
+        return f"ApiKey({self.name!r}, {short_hash}, {self.requests_per_minute}, {self.tokens_per_minute})"
 
 
 def authenticate(keys: Sequence[ApiKey], headers: Mapping[bytes, bytes]) -> ApiKey | None:
@@ -115,8 +111,8 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
 
 
 def make_single_key(key: str) -> ApiKey:
-    """Returns the only key of a server, from a text file or the environment. Its chats may be recorded."""
-    return ApiKey(DEFAULT_KEY_NAME, hash_key(key), record=True)
+    """Returns the only key of a server, from a text file or the environment."""
+    return ApiKey(DEFAULT_KEY_NAME, hash_key(key))
 
 
 def hash_key(key: str) -> bytes:
@@ -128,7 +124,7 @@ class ApiKeyEntry(BaseConfig):
     """One entry of the YAML list."""
 
     name: str = Field(min_length=1, max_length=64, pattern=r"^[\w.@:+-]+$")
-    """Name of the key in logs, metrics and records."""
+    """Name of the key in logs and metrics."""
     key: Annotated[str, Field(min_length=1)] | None = None
     """The key that the client sends."""
     sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
@@ -137,8 +133,6 @@ class ApiKeyEntry(BaseConfig):
     """Replaces `limits.requests_per_minute` for this key."""
     tokens_per_minute: Count | None = None
     """Replaces `limits.tokens_per_minute` for this key."""
-    record: bool = False
-    """Whether a server with `record` records the chats of this key."""
 
     @model_validator(mode="after")
     def check_key_or_digest(self) -> Self:
@@ -151,7 +145,7 @@ class ApiKeyEntry(BaseConfig):
     def to_api_key(self) -> ApiKey:
         """Returns the name, digest and limits of the entry."""
         digest = bytes.fromhex(self.sha256) if self.sha256 else hash_key(self.key or "")
-        return ApiKey(self.name, digest, self.requests_per_minute, self.tokens_per_minute, self.record)
+        return ApiKey(self.name, digest, self.requests_per_minute, self.tokens_per_minute)
 
 
 def _describe_first_error(error: ValidationError) -> str:

@@ -17,9 +17,6 @@ USAGE = "raylm.usage"
 """Type of the messages with token counts (usage.py)."""
 KEY_NAME = "raylm.key"
 """Scope key with the name of the request's API key. Missing if the server has no keys."""
-CONSENT = "raylm.consent"
-"""Scope key that exists only if the request may be recorded. Its value is the name of the API key, or empty if the
-server has no keys."""
 _DISCONNECT_GRACE_S = 0.25
 
 

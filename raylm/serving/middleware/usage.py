@@ -57,12 +57,6 @@ class RequestUsage:
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
 
 
-def get_engine_states() -> list["RequestState"]:
-    """Returns the states of the engine requests of the current HTTP request, also of those that have ended."""
-    usage = _CURRENT.get()
-    return usage.states if usage else []
-
-
 def call_at_first_engine_request(function: Callable[[str, "RequestState"], None]) -> None:
     """Calls a function when the current HTTP request reaches the engine, with `RequestUsage.model` and its state."""
     if usage := _CURRENT.get():
@@ -117,6 +111,8 @@ class UsageMiddleware:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
+        # vLLM would use this header as the request's id, which clients must not choose (see request_validation.py).
+        scope = {**scope, "headers": [header for header in scope["headers"] if header[0].lower() != b"x-request-id"]}
         usage = RequestUsage(send, self._model, scope.get(KEY_NAME))
         token = _CURRENT.set(usage)
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from raylm.errors import ServingError, suggest_name
 from raylm.models.folder import derive_model_name
 from raylm.runs.run_dir import RunDir
-from raylm.serving.recording.completion_ids import parse_id, tag_model
 from raylm.ui.chat.runs import ChatRun, make_commands, read_chat_run
 from raylm.ui.chat.server import ChatServer, ListedModel
 from raylm.ui.folder import NotFoundError
@@ -63,15 +62,9 @@ class ModelCatalog:
         if not matches:
             remedy = " ".join([*self.problems, self._suggest_remedy(name, run)])
             raise NotFoundError(f"model {name}", "no attached server serves it.", remedy)
-        return _require_one_server(name, matches)
-
-    def find_author(self, completion_id: str) -> ChatModel:
-        """Returns the model that the id of a completion names. Raises the errors of `find`."""
-        content = parse_id(completion_id)
-        matches = [model for model in self.models if content and tag_model(model.card.id) == content.model_tag]
-        if not matches:
-            raise NotFoundError("id", "is not that of a completion of an attached server.", " ".join(self.problems))
-        return _require_one_server(matches[0].card.id, matches)
+        if any(model.server is not matches[0].server for model in matches):
+            raise _make_ambiguity_error(name, matches)
+        return matches[0]
 
     def list_serving(self, run: ChatRun) -> list[ChatModel]:
         """Returns the models that serve a run: its adapter on its base model, else its exported model.
@@ -145,12 +138,6 @@ async def fetch_catalog(servers: Sequence[ChatServer], folder: Path) -> ModelCat
         for card in cards
     ]
     return ModelCatalog(folder.resolve(), models, sorted(problems))
-
-
-def _require_one_server(name: str, matches: Sequence[ChatModel]) -> ChatModel:
-    if any(model.server is not matches[0].server for model in matches):
-        raise _make_ambiguity_error(name, matches)
-    return matches[0]
 
 
 def _make_ambiguity_error(name: str, matches: Sequence[ChatModel]) -> ServingError:

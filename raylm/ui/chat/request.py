@@ -4,23 +4,21 @@ vLLM accepts URLs and paths in many spellings, and code such as `chat_template`.
 those of its next version. The cost: audio, video and vLLM's other extensions need a direct request to the server.
 """
 
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationError
 from pydantic_core import from_json
 
 from raylm.errors import ServingError
 
-BodyT = TypeVar("BodyT", bound=BaseModel)
-
 _MAX_VALUES = 20_000
 
 
-def parse_body(body_type: type[BodyT], body: bytes) -> BodyT:
+def parse_body(body: bytes) -> "ForwardedChatRequest":
     """Returns the validated JSON body of a request. Raises ServingError, which names the field."""
     _check_size(body)
     try:
-        return body_type.model_validate_json(body)
+        return ForwardedChatRequest.model_validate_json(body)
     except ValidationError as error:
         # Each member of a union has an error. The deepest one is of the member that the client has meant.
         details = max(error.errors(), key=lambda each: len(each["loc"]))

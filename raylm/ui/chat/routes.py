@@ -7,9 +7,8 @@ from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
 from raylm.config.ui import UiConfig
-from raylm.serving.recording.feedback import Feedback
-from raylm.ui.chat.catalog import ChatModel, fetch_catalog
-from raylm.ui.chat.request import ForwardedChatRequest, parse_body
+from raylm.ui.chat.catalog import fetch_catalog
+from raylm.ui.chat.request import parse_body
 from raylm.ui.chat.server import ForwardedResponse, create_servers
 from raylm.ui.chat.view import fetch_drift, render_chat
 
@@ -19,10 +18,6 @@ def create_router(config: UiConfig) -> APIRouter:
     router = APIRouter()
     servers = create_servers(config)
     folder = Path(config.folder)
-
-    async def find_model(name: str) -> ChatModel:
-        catalog = await fetch_catalog(servers, folder)
-        return await asyncio.to_thread(catalog.find, name)
 
     @router.get("/views/chat", include_in_schema=False)
     async def show_chat(model: str | None = None, second: str | None = None, run: str | None = None) -> HTMLResponse:
@@ -40,28 +35,11 @@ def create_router(config: UiConfig) -> APIRouter:
     @router.post("/v1/chat/completions")
     async def complete_chat(request: Request) -> Response:
         """Forwards a chat request to the server of its model."""
-        chat = parse_body(ForwardedChatRequest, await request.body())
-        model = await find_model(chat.model)
+        chat = parse_body(await request.body())
+        catalog = await fetch_catalog(servers, folder)
+        model = await asyncio.to_thread(catalog.find, chat.model)
         chat.model = model.card.id
         body = chat.model_dump_json(exclude_unset=True, by_alias=True)
-        return ForwardedResponse(model.server, "POST", "chat/completions", body=body)
-
-    @router.get("/v1/feedback")
-    async def is_recorded(model: str) -> Response:
-        """Reports whether the completions of a model can be rated."""
-        served = await find_model(model)
-        return ForwardedResponse(served.server, "GET", "feedback", query={"model": served.card.id})
-
-    @router.post("/v1/feedback")
-    async def rate(request: Request) -> Response:
-        """Forwards feedback to the server of `model`, or else of the model that the id names."""
-        feedback = parse_body(Feedback, await request.body())
-        if feedback.model:
-            model = await find_model(feedback.model)
-        else:
-            catalog = await fetch_catalog(servers, folder)
-            model = catalog.find_author(feedback.id)
-        body = feedback.model_dump_json(exclude_unset=True, exclude={"model"})
-        return ForwardedResponse(model.server, "POST", "feedback", body=body)
+        return ForwardedResponse(model.server, body)
 
     return router

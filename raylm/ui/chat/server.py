@@ -7,7 +7,7 @@ request.
 
 import re
 import ssl
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cache
 from typing import Literal
@@ -94,13 +94,11 @@ class ChatServer:
         except (ServingError, ValidationError):
             return []
 
-    async def forward(
-        self, send: Send, method: str, route: str, body: str | None, query: Mapping[str, str] | None
-    ) -> None:
-        """Sends a request, and passes on its response. A failure becomes status 502, or the last event of a stream."""
+    async def forward_chat(self, send: Send, body: str) -> None:
+        """Sends a chat request and relays its response. A failure becomes status 502, or a stream's last event."""
         is_streaming = False
         try:
-            async with self._request(method, route, _FORWARD_TIMEOUT, body, query) as response:
+            async with self._request("POST", "chat/completions", _FORWARD_TIMEOUT, body) as response:
                 media_type = response.headers.get("content-type", "").partition(";")[0]
                 if media_type == _EVENT_STREAM:
                     is_streaming = True
@@ -119,15 +117,10 @@ class ChatServer:
 
     @asynccontextmanager
     async def _request(
-        self,
-        method: str,
-        route: str,
-        timeout: httpx.Timeout,
-        body: str | None = None,
-        query: Mapping[str, str] | None = None,
+        self, method: str, route: str, timeout: httpx.Timeout, body: str | None = None
     ) -> AsyncIterator[httpx.Response]:
         """Yields a response whose body is not read yet. Raises ServingError, also while the block reads it."""
-        url = httpx.URL(f"{self.url}/v1/{route}", params=query)
+        url = httpx.URL(f"{self.url}/v1/{route}")
         client = httpx.AsyncClient(verify=_load_certificates(url.scheme, url.host), timeout=timeout, trust_env=False)
         try:
             async with client, client.stream(method, url, content=body, headers=self._headers) as response:
@@ -143,25 +136,18 @@ class ChatServer:
 
 
 class ForwardedResponse(Response):
-    """The response of a server to a request below `/v1/`. The request is aborted if the client disconnects.
+    """A server's response to a chat request. The request is aborted if the client disconnects.
 
     Starlette's StreamingResponse would need the status in advance, so it could not abort a request that waits for it.
     """
 
-    def __init__(
-        self,
-        server: ChatServer,
-        method: str,
-        route: str,
-        *,
-        body: str | None = None,
-        query: Mapping[str, str] | None = None,
-    ) -> None:
+    def __init__(self, server: ChatServer, body: str) -> None:
         super().__init__()
-        self._forward = lambda send: server.forward(send, method, route, body, query)
+        self._server = server
+        self._request_body = body
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await run_while_connected(self._forward(send), receive)
+        await run_while_connected(self._server.forward_chat(send, self._request_body), receive)
 
 
 async def _send_events(send: Send, response: httpx.Response) -> None:

@@ -18,7 +18,7 @@ from raylm.ui.server.addresses import describe_address_problem
 
 _OPEN_REQUESTS = (("GET", "/"), ("GET", "/plotly.min.js"))
 """Methods and routes that need no token. A browser sends none when it loads a page, and they contain no data."""
-_CHAT_REQUESTS = (("POST", "/v1/chat/completions"), ("POST", "/v1/feedback"))
+_CHAT_REQUEST = ("POST", "/v1/chat/completions")
 _UPLOAD_REQUEST = ("POST", "/v1/files")
 _FORM_BYTES = 1024
 """Space for the parts of an upload other than the file's content."""
@@ -83,7 +83,7 @@ class AccessGuard:
     def _choose_limit(self, request: tuple[str, str]) -> _BodyLimit:
         if request == _UPLOAD_REQUEST:
             return self._upload_limit
-        return self._chat_limit if request in _CHAT_REQUESTS else _DEFAULT_LIMIT
+        return self._chat_limit if request == _CHAT_REQUEST else _DEFAULT_LIMIT
 
     def _find_refusal(self, request: tuple[str, str], headers: Headers, limit: _BodyLimit) -> Response | None:
         """Returns the response to a request that is not allowed. Does not read its body. request: method and route."""
@@ -94,7 +94,7 @@ class AccessGuard:
             message = "The token of raylm ui is missing or wrong. Without token_file, it changes at each start."
             return make_error_response(401, message, headers={"www-authenticate": 'Bearer realm="raylm ui"'})
         method, _ = request
-        if self._config.read_only and method not in ("GET", "HEAD") and request not in _CHAT_REQUESTS:
+        if self._config.read_only and method not in ("GET", "HEAD") and request != _CHAT_REQUEST:
             return make_error_response(403, "This page is read-only. The operator can start it without --read-only.")
         length = headers.get("content-length", "")
         if length.isdecimal() and int(length) > limit.max_bytes:

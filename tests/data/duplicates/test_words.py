@@ -40,13 +40,6 @@ def test_a_long_shared_instruction_is_not_compared(num_instructions: int, input_
     assert inputs[7].split()[-1] in remove_shared_start(RowText(rows[7]), shared)[:70]
 
 
-def test_a_short_template_is_found_among_rows_of_token_ids() -> None:
-    """In the records of a server, corrections are text, and completions with a good rating are token ids."""
-    corrected = [RowText(f"Use the word w{number} in one sentence of at most ten words.") for number in range(40)]
-    rated = [RowText(f"{' '.join(map(str, range(30)))} {100 + number} 2 1", is_tokens=True) for number in range(20)]
-    assert match([*corrected, *rated, corrected[3], rated[5]]) == {60: 3, 61: 45}
-
-
 def test_a_frequent_ticket_with_other_numbers_is_not_an_instruction() -> None:
     writer = Writer()
     ticket = f"{writer.write(15)} NUMBER {writer.write(15)}"

@@ -57,7 +57,7 @@ ROWS: list[tuple[str, dict[str, Any], ParsedRow]] = [
     ("question_answer", {"question": "hi", "answer": "yes"}, ParsedRow("conversation", HI)),
     ("text2text", {"input": "hi", "output": "yes"}, ParsedRow("text2text", ("hi", "yes"))),
     ("text", {"text": "hi"}, ParsedRow("text", "hi")),
-    ("tokens", {"input_ids": [5, 6], "labels": [-100, 6]}, ParsedRow("tokens", ([5, 6], [-100, 6], ""))),
+    ("tokens", {"input_ids": [5, 6], "labels": [-100, 6]}, ParsedRow("tokens", ([5, 6], [-100, 6]))),
     (
         "preference",
         {"conversations": [{"from": "human", "value": "q"}], "chosen": {"from": "gpt", "value": "a"}, "rejected": "b"},

@@ -15,7 +15,6 @@ from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import make_piece_source, make_texts, write_rows
-from tests.data.traffic import Traffic
 
 Row = tuple[int, int, int, str | None, str]
 """File, index, line, text and format."""
@@ -140,19 +139,6 @@ def test_copies_go_to_the_scratch_folder_if_the_cache_cannot_be_written(tmp_path
     source.scratch.write_text("")
     with pytest.raises(DataError, match=r"a\.jsonl\.gz: its rows cannot be copied to .*scratch.* Free space"):
         source.list_pieces()
-
-
-def test_recorded_chats_are_not_copied_to_the_cache(tmp_path: Path) -> None:
-    """Also if a copy is made again."""
-    traffic = Traffic(tmp_path / "traffic")
-    traffic.answer(0, "private")
-    traffic.rate(0, rating=1)
-    source = make_piece_source(tmp_path, [traffic.source()])
-    pieces = source.list_pieces()
-    shutil.rmtree(source.scratch)
-    ((*_, text, _),) = _read(source, pieces)
-    assert "private" in str(text)
-    assert not (tmp_path / "cache").exists()
 
 
 @pytest.mark.parametrize(

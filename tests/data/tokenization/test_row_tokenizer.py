@@ -1,6 +1,7 @@
 import copy
 import json
 from datetime import datetime
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -398,3 +399,11 @@ def test_tokens_of_another_tool_are_used_as_they_are(tokenizer: Any) -> None:
 )
 def test_tokens_that_cannot_be_right_are_refused(tokenizer: Any, row: Any, problem: str) -> None:
     assert problem in _table(rows_of(tokenizer), row)["problem"][0]
+
+
+def test_the_token_of_an_image_is_refused_without_its_image(vision_model_dir: Path) -> None:
+    """The model would fail in a batch that has other images."""
+    source = TokenizerSource(str(vision_model_dir), "tiny")
+    rows = build_row_tokenizer([SourceFile("a.json")], DataConfig(train="a.json"), source)
+    ids = source.load().encode("see <image>", add_special_tokens=False)
+    assert "has the token of an image, but no images" in _table(rows, {"input_ids": ids})["problem"][0]

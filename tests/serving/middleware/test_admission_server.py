@@ -4,6 +4,7 @@ The server is shared. It accepts the keys in admission_support.py.
 """
 
 import json
+import re
 import socket
 from typing import Any
 
@@ -11,8 +12,8 @@ import httpx
 import pytest
 from openai import RateLimitError
 
-from tests.serving.admission_support import LIMITED_KEY, logged, wait_until_idle
-from tests.serving.servers import KEY, Running
+from tests.serving.admission_support import LIMITED_KEY, PRIVATE_KEY, logged, wait_until_idle
+from tests.serving.servers import KEY, MODEL, Running
 from tests.waiting import wait_until
 
 ALL = list(range(3, 259))
@@ -134,3 +135,30 @@ def test_a_request_for_too_many_completions_is_400(server: Running) -> None:
     assert "n must be at most 128, got 129." in response.json()["error"]["message"]
     response = server.get("/v1/completions", "POST", json={**body, "prompt": ["hello"] * 2049})
     assert (response.status_code, response.json()["error"]["param"]) == (400, "prompt")
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_client_cannot_choose_the_id(server: Running, stream: bool) -> None:
+    body = {"model": MODEL, "messages": MESSAGES, "max_tokens": 1, "n": 2, "stream": stream, "request_id": "trace-1"}
+    for headers in ({}, {"x-request-id": "trace-1"}):
+        answer = server.get("/v1/chat/completions", "POST", json=body, headers=headers)
+        assert answer.status_code == 200
+        assert "trace-1" not in answer.text
+
+
+@pytest.mark.parametrize("route", ["chat/completions", "completions", "responses", "messages"])
+def test_keys_do_not_share_a_prefix_cache(server: Running, route: str) -> None:
+    text = f"{route} " + "x y " * 45
+    messages = {"messages": [{"role": "user", "content": text}], "max_tokens": 1}
+    bodies = {"completions": {"prompt": text, "max_tokens": 1}, "responses": {"input": text, "max_output_tokens": 1}}
+
+    def count_hits(key: str, **salt: str) -> float:
+        """Returns the number of cached tokens of all requests so far, after one more."""
+        body = {"model": MODEL, **bodies.get(route, messages), **salt}
+        assert server.get(f"/v1/{route}", "POST", key=key, json=body).status_code == 200
+        return float(re.findall(r"^vllm:prefix_cache_hits_total\{.*\} (\S+)$", server.get("/metrics").text, re.M)[0])
+
+    hits = count_hits(KEY)
+    assert count_hits(PRIVATE_KEY) == hits
+    assert count_hits(PRIVATE_KEY, cache_salt="main") == hits
+    assert count_hits(KEY) > hits

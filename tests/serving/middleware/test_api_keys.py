@@ -14,7 +14,7 @@ def test_the_key_is_the_first_line_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text("s3cret \nmore\n")
     assert read_api_key(str(file)) == "s3cret"
-    assert read_api_keys(str(file)) == (ApiKey("default", hash_key("s3cret"), record=True),)
+    assert read_api_keys(str(file)) == (ApiKey("default", hash_key("s3cret")),)
 
 
 def test_without_a_file_the_key_is_that_of_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +23,7 @@ def test_without_a_file_the_key_is_that_of_vllm(monkeypatch: pytest.MonkeyPatch)
     assert read_api_keys(None) == ()
     monkeypatch.setenv("VLLM_API_KEY", "s3cret")
     assert read_api_key(None) == "s3cret"
-    assert read_api_keys(None) == (ApiKey("default", hash_key("s3cret"), record=True),)
+    assert read_api_keys(None) == (ApiKey("default", hash_key("s3cret")),)
 
 
 @pytest.mark.parametrize("name", ["absent", "absent.yaml"])

@@ -12,6 +12,7 @@ from fastapi import FastAPI, Request
 
 from raylm.config.serving import LimitsConfig
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
+from raylm.serving.middleware.asgi import KEY_NAME
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from tests.waiting import run_in_virtual_time
 
@@ -108,7 +109,7 @@ def test_a_cancelled_request_is_counted_and_ends_in_the_engine(engine: Engine) -
         sent.append(message)
 
     async def test() -> None:
-        request = asyncio.create_task(UsageMiddleware(app, engine, "m")({"type": "http"}, None, send))  # type: ignore[arg-type]
+        request = asyncio.create_task(UsageMiddleware(app, engine, "m")({"type": "http", "headers": []}, None, send))  # type: ignore[arg-type]
         await asyncio.sleep(0.05)
         request.cancel()
         await asyncio.wait([request])
@@ -203,7 +204,9 @@ def test_concurrent_requests_are_counted_separately(engine: Engine) -> None:
         async def send(message: Any) -> None:
             sent.append(message)
 
-        await UsageMiddleware(app, engine, "m")({"type": "http", "name": f"r{number}", "tokens": number}, None, send)  # type: ignore[arg-type]
+        await UsageMiddleware(app, engine, "m")(
+            {"type": "http", "headers": [], "name": f"r{number}", "tokens": number}, None, send
+        )  # type: ignore[arg-type]
         return total(sent)[1]
 
     async def test() -> list[int]:
@@ -225,7 +228,7 @@ def test_usage_names_the_model_as_clients_do(engine: Engine, lora: str | None, m
     async def send(message: Any) -> None:
         sent.append(message)
 
-    asyncio.run(UsageMiddleware(app, engine, "base")({"type": "http"}, None, send))  # type: ignore[arg-type]
+    asyncio.run(UsageMiddleware(app, engine, "base")({"type": "http", "headers": []}, None, send))  # type: ignore[arg-type]
     assert sent == [{"type": "raylm.usage", "model": model, "prompt_tokens": 3, "completion_tokens": 4}]
 
 
@@ -235,5 +238,27 @@ def test_a_request_without_tokens_reports_no_usage(engine: Engine) -> None:
     async def app(_scope: Any, _receive: Any, _send: Any) -> None:
         pass
 
-    asyncio.run(UsageMiddleware(app, engine, "m")({"type": "http"}, None, sent.append))  # type: ignore[arg-type]
+    asyncio.run(UsageMiddleware(app, engine, "m")({"type": "http", "headers": []}, None, sent.append))  # type: ignore[arg-type]
     assert sent == []
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_no_salt_of_a_client_reaches_the_prefix_cache_of_another_key(is_shared: bool, tokenizer: Any) -> None:
+    engine = Engine(tokenizer)
+    track_engine_requests(engine, share_prefix_cache=is_shared)
+
+    def salt_in_engine(key: str, salt: str | None) -> str | None:
+        async def app(*_: Any) -> None:
+            engine.add(f"r{len(engine.output_processor.request_states)}", n=2, cache_salt=salt)
+
+        async def send(_: Any) -> None:
+            pass
+
+        asyncio.run(UsageMiddleware(app, engine, "m")({"type": "http", "headers": [], KEY_NAME: key}, None, send))  # type: ignore[arg-type]
+        return engine.last_request.cache_salt
+
+    of_alice = salt_in_engine("alice", None)
+    assert salt_in_engine("alice", None) == of_alice
+    assert salt_in_engine("alice", "mine") != of_alice
+    assert (salt_in_engine("bob", None) == of_alice) == is_shared
+    assert (salt_in_engine("bob", of_alice) == of_alice) == is_shared

@@ -79,7 +79,7 @@ class ScriptedServer:
             return JSONResponse({"data": self.cards})
         body = await request.json()
         self.bodies.append(body)
-        text = body.get("messages", HELLO)[-1]["content"]
+        text = body["messages"][-1]["content"]
         if body.get("stream"):
             return StreamingResponse(
                 self._stream(text if isinstance(text, str) else "An image."), media_type="text/event-stream"

@@ -5,7 +5,6 @@ from pathlib import Path
 from fastapi.responses import Response
 from fastapi.testclient import TestClient
 
-from raylm.serving.recording.completion_ids import PREFIX, RecordingStatus, make_id
 from tests.ui.chat.support import HELLO, ScriptedServer, make_cards, write_run
 
 
@@ -69,14 +68,3 @@ def test_a_run_that_is_not_served_gets_the_command(client: TestClient, first: Sc
     assert status == 404
     assert f"Run `raylm serve org/medium adapters={folder}` and `raylm ui {folder} servers=http" in message
     assert first.bodies == []
-
-
-def test_feedback_reaches_the_server_of_the_completion(
-    client: TestClient, first: ScriptedServer, second: ScriptedServer
-) -> None:
-    content = make_id("large", "", RecordingStatus.RECORDED, day=1, writer=b"abc", secret=b"")
-    feedback = {"id": PREFIX + content.encode(), "rating": 1}
-    assert client.post("/v1/feedback", json=feedback).status_code == 200
-    assert client.post("/v1/feedback", json={**feedback, "model": "large"}).status_code == 200
-    assert client.post("/v1/feedback", json={**feedback, "id": "other"}).status_code == 404
-    assert (first.bodies, second.bodies) == ([], [feedback] * 2)

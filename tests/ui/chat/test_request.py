@@ -22,7 +22,7 @@ def with_schema(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def parse(fields: dict[str, Any]) -> ForwardedChatRequest:
-    return parse_body(ForwardedChatRequest, json.dumps({"model": "m", "messages": HELLO, **fields}).encode())
+    return parse_body(json.dumps({"model": "m", "messages": HELLO, **fields}).encode())
 
 
 @pytest.mark.parametrize(
@@ -74,10 +74,10 @@ def test_other_requests_are_unchanged(fields: dict[str, Any]) -> None:
 @pytest.mark.parametrize("body", [b"", b"[]", b"\xff", b"[" * 10_000])
 def test_a_body_that_is_not_an_object_is_refused(body: bytes) -> None:
     with pytest.raises(ServingError, match=r"^the request: "):
-        parse_body(ForwardedChatRequest, body)
+        parse_body(body)
 
 
 def test_a_body_with_very_many_values_is_refused_before_each_gets_an_error() -> None:
-    assert parse_body(ForwardedChatRequest, json.dumps({"model": "m", "messages": HELLO * 2000}).encode())
+    assert parse_body(json.dumps({"model": "m", "messages": HELLO * 2000}).encode())
     with pytest.raises(ServingError, match="has more than 20,000 values"):
-        parse_body(ForwardedChatRequest, json.dumps({"model": "m", "messages": [{}] * 20_001}).encode())
+        parse_body(json.dumps({"model": "m", "messages": [{}] * 20_001}).encode())

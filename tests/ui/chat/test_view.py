@@ -121,7 +121,7 @@ def test_system_prompts_thinking_and_aborts_in_a_browser(app: FastAPI, first: Sc
         page.locator("input[type=file]").set_input_files({"name": "a.png", "mimeType": "image/png", "buffer": b"png"})
         message.fill("look")
         message.press("Enter")
-        page.get_by_role("button", name="Good").wait_for()
+        page.locator("[aria-busy=false] .chat-content", has_text="An image.").wait_for()
         image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}}
         contents = ["Mine.", "wait", "wait", [image, {"type": "text", "text": "look"}]]
         assert [each["content"] for each in first.bodies[-1]["messages"]] == contents

@@ -35,8 +35,7 @@ add_error_handlers(APP)
 @APP.get("/plotly.min.js")
 @APP.get("/views/runs")
 @APP.post("/v1/chat/completions")
-@APP.post("/v1/feedback")
-@APP.delete("/v1/feedback")
+@APP.delete("/v1/chat/completions")
 def respond() -> str:
     return "ok"
 
@@ -158,9 +157,11 @@ def test_a_malformed_host_is_refused(hosts: list[str]) -> None:
 def test_only_the_pages_own_origin_is_allowed(host: str, allowed: str, refused: str) -> None:
     settings = {"allowed_hosts": "ui.example.com", "allowed_origins": "https://Proxy.example:443/"}
     headers = {**BEARER, "host": host}
-    assert send("POST", "/v1/feedback", settings, headers={**headers, "origin": allowed}).status_code == 200
+    assert send("POST", "/v1/chat/completions", settings, headers={**headers, "origin": allowed}).status_code == 200
     for method in ("POST", "OPTIONS"):
-        status, message = read_error(send(method, "/v1/feedback", settings, headers={**headers, "origin": refused}))
+        status, message = read_error(
+            send(method, "/v1/chat/completions", settings, headers={**headers, "origin": refused})
+        )
         assert status == 403
         assert "allowed_origins" in message
 
@@ -170,10 +171,9 @@ def test_only_the_pages_own_origin_is_allowed(host: str, allowed: str, refused: 
     [
         ("GET", "/views/runs", 200),
         ("POST", "/v1/chat/completions", 200),
-        ("POST", "/v1/feedback", 200),
-        ("DELETE", "/v1/feedback", 403),
-        ("POST", "/v1/feedback/%2e%2e/files", 403),
-        ("POST", "/v1/files?/v1/feedback", 403),
+        ("DELETE", "/v1/chat/completions", 403),
+        ("POST", "/v1/chat/completions/%2e%2e/files", 403),
+        ("POST", "/v1/files?/v1/chat/completions", 403),
         ("POST", "/jobs", 403),
         ("PATCH", "/a-future-route", 403),
     ],
