@@ -73,7 +73,6 @@ def worker_node(
 ) -> Iterator[None]:
     """Runs another node of the cluster of `head`. Its processes see the same files as those of the head node."""
     options = [f"--address={head.address}", *_describe_node(num_cpus, labels, resources)]
-    options += ["--min-worker-port=0", "--max-worker-port=0"]  # any free port: the head node uses the default range
     with long_temp_dir() as folder:
         # In the folder of the head node, it would replace the working directory of a running job by its own copy.
         options.append(f"--temp-dir={create_short_link(str(folder))}/ray")
@@ -92,6 +91,7 @@ def _describe_node(num_cpus: int, labels: Mapping[str, str] | None, resources: M
 def _run_node(options: list[str], environment: Mapping[str, str], *, log: Path) -> Iterator[None]:
     command = [str(BIN / "ray"), "start", "--block", "--disable-usage-stats", *options]
     command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, "metrics-export-port")]
+    command += ["--min-worker-port=0", "--max-worker-port=0"]  # nodes on one machine would race for the default range
     with log.open("w") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, env={**environment, "PYTHONUNBUFFERED": "1"})
     try:

@@ -46,6 +46,10 @@ class Hosts:
         variables: added to the environment of all workers."""
         self._call("ray.sh", *map(str, cpus), HEAD_OPTIONS=options, **variables)
 
+    def add_node(self, host: str, cpus: int) -> None:
+        """Adds a host to the running Ray cluster."""
+        self._call("ray.sh", str(cpus), FIRST_HOST=host.removeprefix("h"))
+
     def start(self, host: str, *command: str, **variables: str) -> subprocess.Popen[str]:
         """Starts a command on a host, in the folder of the checkout. variables: added to the environment."""
         return subprocess.Popen(

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Starts a Ray cluster with token authentication on the hosts of hosts.sh: ray.sh CPUS_OF_H1 [CPUS_OF_H2 ...]
 # h1 is the head. Further arguments of `ray start` for it are in HEAD_OPTIONS.
+# With FIRST_HOST=K, the arguments start at hK, and these hosts join the running cluster.
 set -euo pipefail
 run=$(dirname "$0")/hosts.sh
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN=${RAY_AUTH_TOKEN:-$(printf 'a%.0s' {1..64})}
@@ -9,7 +10,7 @@ export RAY_worker_niceness=0 # by default, other programs of the machine slow wo
 # end the node on a busy machine.
 options="--object-store-memory=300000000 --disable-usage-stats --dashboard-agent-grpc-port=20001"
 options="$options --runtime-env-agent-port=20002 --metrics-export-port=20003 --dashboard-agent-listen-port=20004"
-k=0
+k=$((${FIRST_HOST:-1} - 1))
 for cpus; do
   k=$((k + 1))
   place="--address=10.77.0.1:6379"

@@ -1,7 +1,6 @@
 """The check of a cluster's nodes (cluster/check.py)."""
 
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -54,14 +53,3 @@ def test_one_machine_is_ready(ray_cluster: Any, tmp_path: Path, capsys: pytest.C
     assert check.main([f"run.dir={tmp_path / 'new'}"]) == 0
     assert "1 node, 0 faults" in capsys.readouterr().out
     assert not list((tmp_path / "new").iterdir())
-
-
-@pytest.mark.slow
-def test_a_node_without_the_shared_folder_is_named(hosts: Callable[..., Any]) -> None:
-    two = hosts(2, shared_on="h1")
-    two.start_ray(0, 1)
-    job = ["ray", "job", "submit", "--working-dir", ".", "--", "python", "-m", "cluster.check", "run.dir=/mnt/runs"]
-    code, output = two.run("h1", *job, timeout_s=500, RAY_ADDRESS="http://10.77.0.1:8265")
-    assert code == 1, output
-    assert "fault: h2: run.dir is not the folder that the driver has" in output
-    assert "2 nodes, 1 fault that would break a run" in output

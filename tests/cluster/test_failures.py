@@ -1,4 +1,4 @@
-"""A training on a cluster that loses nodes."""
+"""A training on a cluster that loses a node's network, then gains a node. test_lost_tokens.py powers one off."""
 
 import json
 import time
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.runs.metrics import read_metrics
+from raylm.runs.metrics import read_events, read_metrics
 from tests.cluster.conftest import Hosts
 from tests.cluster.support import share_inputs, train_command
 from tests.waiting import wait_until
@@ -15,38 +15,49 @@ from tests.waiting import wait_until
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_a_job_from_outside_continues_without_two_lost_nodes(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
-    """h5 is not a node of the cluster. h2, h3 and h4 can run a worker each."""
-    five = hosts(5)
-    share_inputs(five, tiny_model_dir)
-    five.start_ray(1, 2, 2, 2)
-    code, output = five.run("h5", *train_command("/mnt/run"))
+def test_a_job_from_outside_survives_a_lost_node_and_grows_onto_a_new_one(
+    hosts: Callable[..., Hosts], tiny_model_dir: Path
+) -> None:
+    """h4 joins the cluster only at the end. h2 and h3 can run a worker each."""
+    four = hosts(4)
+    share_inputs(four, tiny_model_dir)
+    four.start_ray(1, 2, 2)
+    code, output = four.run("h4", *train_command("/mnt/run"))
     assert code == 2, output
     assert "this machine is not one of its nodes. Submit the command as a job" in output
-    run = five.shared / "run"
+    run = four.shared / "run"
     settings = train_command("/mnt/run", "cluster.num_workers=[1,2]", "checkpoint.interval_steps=10")[2:]
-    settings += ["training.max_steps=50000", "training.num_epochs=10000"]
+    settings += ["training.max_steps=50000", "training.num_epochs=10000", "cluster.resize_interval_s=10"]
     submit = ["ray", "job", "submit", "--address", "http://10.77.0.1:8265", "--working-dir", ".", "--"]
-    job = five.start("h5", *submit, "python", "-m", "jobs.train", *settings)
+    job = four.start("h4", *submit, "python", "-m", "jobs.train", *settings)
 
-    def wait_for_a_step_after(moment: float) -> None:
-        def has_stepped() -> bool:
-            return any(line["time"] > moment for line in read_metrics(run)[-1:])
-
-        wait_until(lambda: job.poll() is not None or has_stepped(), "a step has ended", timeout_s=600, interval_s=0.5)
+    def wait_for(condition: Callable[[], bool], what: str) -> None:
+        wait_until(lambda: job.poll() is not None or condition(), what, timeout_s=600, interval_s=0.5)
         assert job.poll() is None, job.communicate()[0]
 
+    def wait_for_a_step_after(moment: float) -> None:
+        wait_for(lambda: any(line["time"] > moment for line in read_metrics(run)[-1:]), "a step has ended")
+
+    def count_workers() -> int:
+        return next(event["workers"] for event in reversed(read_events(run)) if "workers" in event)
+
+    def wait_until_two_workers_train() -> None:
+        wait_for(lambda: count_workers() == 2, "the group has two workers")
+        wait_for_a_step_after(time.time())
+
     wait_for_a_step_after(0)
-    lost = []
-    for end in (five.cut, five.power_off):
-        lost.append(json.loads((run / "ranks" / "00001.json").read_text())["host"])
-        end(lost[-1])
-        wait_for_a_step_after(time.time() + 5)
+    wait_until_two_workers_train()
+    lost = json.loads((run / "ranks" / "00001.json").read_text())["host"]
+    four.cut(lost)
+    wait_for_a_step_after(time.time() + 5)
+    assert count_workers() == 1
+    four.add_node("h4", cpus=2)
+    wait_until_two_workers_train()
     # Without a network, the worker still sees the run directory, and has ended by itself.
-    wait_until(lambda: "ray::RayTrainWorker" not in five.run(lost[0], "ps", "ax")[1], "it has ended", timeout_s=120)
+    wait_until(lambda: "ray::RayTrainWorker" not in four.run(lost, "ps", "ax")[1], "it has ended", timeout_s=120)
     (run / "stop").touch()
     output, _ = job.communicate(timeout=300)
     assert job.returncode == 0, output
-    assert output.count("The workers were lost and start again") == 2
+    assert output.count("The workers were lost and start again") == 1
     steps = [line["step"] for line in read_metrics(run)]
     assert steps == list(range(1, len(steps) + 1))

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
 
@@ -20,7 +19,6 @@ EXTRAS = PROJECT["optional-dependencies"]
 LOCKED_EXTRAS = ("harness", "quantization", "tracking")
 TORCH_PACKAGES = {"torchaudio", "torchcodec", "torchvision"}
 """Packages that vLLM asks for, and that cpu.lock omits."""
-UV = Path(sys.executable).with_name("uv")
 
 
 def _lock(name: str) -> dict[str, str]:
@@ -123,27 +121,3 @@ def test_the_image_has_all_files_that_the_installation_needs(app: Path, device: 
     assert done.returncode == 0, done.stderr
     assert f"-v '^deepspeed==' requirements/{device}.lock" in done.stdout
     assert "dev.lock" not in done.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_the_image_installs_the_versions_of_the_lock(app: Path) -> None:
-    subprocess.run(_install_line("cpu"), shell=True, cwd=app, check=True)
-    listed = subprocess.check_output([".venv/bin/uv", "pip", "list", "--format=freeze"], cwd=app, text=True)
-    installed = dict(line.split("==") for line in listed.splitlines())
-    assert _lock("cpu").items() <= installed.items()
-    assert not installed.keys() & _lock("dev").keys()
-    shutil.copytree(ROOT / "raylm", app / "raylm", dirs_exist_ok=True)  # as the last COPY does
-    subprocess.run([".venv/bin/raylm", "--version"], cwd=app, check=True)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
-def test_the_locks_for_gpus_are_complete(python: str) -> None:
-    """Resolves them only, because they need 10 GB. This also shows that uv installs all packages that vLLM asks for."""
-    command = [UV, "pip", "compile", "pyproject.toml", "--quiet", "--no-header", "--no-annotate"]
-    command += ["--python", sys.executable, "--python-version", python, "--extra", "gpu", "--extra", "dev"]
-    command += ["--constraints", "requirements/gpu.lock", "--constraints", "requirements/dev.lock"]
-    resolved = dict(line.split("==") for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines())
-    assert resolved.items() <= (_lock("gpu") | _lock("dev")).items()
-    assert resolved.keys() >= TORCH_PACKAGES

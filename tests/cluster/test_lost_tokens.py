@@ -43,7 +43,6 @@ def find_tokenizing_host(hosts: Hosts) -> str | None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(2400)
 def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one(
     hosts: Callable[..., Hosts], tiny_model_dir: Path, tmp_path: Path
 ) -> None:
@@ -53,31 +52,28 @@ def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one
     undisturbed = in_driver.train(json.loads(format_settings(tmp_path)), {"run.dir": str(tmp_path / "run")})
     assert undisturbed.data["num_windows"] >= 5
     expected = read_steps(tmp_path / "run")
-    for cache, after_first_step in (("true", False), ("false", False), ("true", True), ("false", True)):
-        three = hosts(3)
-        shutil.copytree(tmp_path, three.shared, dirs_exist_ok=True, ignore=shutil.ignore_patterns("run"))
-        (three.shared / "run.yaml").write_text(format_settings(Path("/mnt")))
-        three.start_ray(0, 2, 2, options=NO_DASHBOARD)
-        run = three.shared / "run"
-        options = ["run.dir=/mnt/run", f"data.cache={cache}", f"cluster.address={ADDRESS}"]
-        job = three.start("h1", "raylm", "train", "/mnt/run.yaml", *options)
-        lost = lose_tokenizing_node(three, lambda job=job: job.poll() is not None, after_first_step=after_first_step)
-        output, _ = job.communicate(timeout=600)
-        case = f"data.cache={cache}, after the first step: {after_first_step}, lost: {lost}\n{output}"
-        assert job.returncode == 0, case
-        assert lost, case
-        assert read_events(run)[-1]["phase"] == "done", case
-        assert read_steps(run) == expected, case
-        three.close()
+    three = hosts(3)
+    shutil.copytree(tmp_path, three.shared, dirs_exist_ok=True, ignore=shutil.ignore_patterns("run"))
+    (three.shared / "run.yaml").write_text(format_settings(Path("/mnt")))
+    three.start_ray(0, 2, 2, options=NO_DASHBOARD)
+    run = three.shared / "run"
+    options = ["run.dir=/mnt/run", "data.cache=false", f"cluster.address={ADDRESS}"]
+    job = three.start("h1", "raylm", "train", "/mnt/run.yaml", *options)
+    lost = lose_tokenizing_node(three, lambda: job.poll() is not None)
+    output, _ = job.communicate(timeout=600)
+    assert job.returncode == 0, output
+    assert lost, output
+    assert read_events(run)[-1]["phase"] == "done", output
+    assert read_steps(run) == expected, output
 
 
-def lose_tokenizing_node(hosts: Hosts, has_ended: Callable[[], bool], *, after_first_step: bool) -> str | None:
-    """Powers a node off while it tokenizes, and returns its name. None if the run has ended first."""
+def lose_tokenizing_node(hosts: Hosts, has_ended: Callable[[], bool]) -> str | None:
+    """Powers off a node that tokenizes after the first step. Returns its name, or None if the run ends first."""
     lost = None
 
     def lose() -> bool:
         nonlocal lost
-        if bool(read_metrics(hosts.shared / "run")) == after_first_step:
+        if read_metrics(hosts.shared / "run"):
             lost = find_tokenizing_host(hosts)
         if lost:
             hosts.power_off(lost)

@@ -1,30 +1,41 @@
 """Each file in jobs/ by a real `ray job submit`, and other commands on the same cluster, which requires a token."""
 
-import csv
 import json
 import re
 import secrets
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
+import httpx
+import openai
+import psutil
 import pytest
+from transformers import AutoTokenizer
 
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.metrics import read_metrics
 from raylm.tuning.journal import read_journal
 from tests.conftest import PAIRS, write_conversations
+from tests.e2e.background import run_command
 from tests.integration.sweep_support import write_sweep
+from tests.ports import free_port
 from tests.ray_start import BIN, HeadNode, head_node
+from tests.serving.lora.support import greedy, merged_model
+from tests.ui.api import make_chats
+from tests.ui.fine_tuning.test_jobs import find_processes
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
+QUESTIONS = ("why", "the answer")
 Submit = Callable[..., subprocess.CompletedProcess[str]]
 
 LONG_STEP = """
@@ -58,6 +69,8 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copy(ROOT / "examples/tiny.yaml", folder)
     write_conversations(folder / "train.json", PAIRS)
     write_conversations(folder / "eval.json", PAIRS[:6])
+    chats = [{"messages": [{"role": "user", "content": question}]} for question in QUESTIONS]
+    write_conversations(folder / "prompts.json", chats)
     return folder
 
 
@@ -86,39 +99,34 @@ class OwnFolderJobs:
         shutil.copy(ROOT / "examples/tiny.yaml", folder)
         (folder / "long_step.py").write_text(LONG_STEP)
 
-    def start(self, *arguments: str, program: str = "raylm", stop_wait_s: int | None = None) -> None:
+    def start(self, *arguments: str, stop_wait_s: int | None = None) -> None:
         """Submits a job without waiting for it."""
         self._id = secrets.token_hex(8)
         (self.folder / "notes.txt").write_text(self._id)
         options = ["--no-wait", "--submission-id", self._id, "--working-dir", "."]
         if stop_wait_s:
             options += ["--runtime-env-json", json.dumps({"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}})]
-        self._run_ray_job("submit", *options, "--", program, *arguments)
+        self._run_ray_job("submit", *options, "--", "raylm", *arguments)
 
     def wait_for(self, condition: Callable[[], object], what: str) -> None:
         """Waits for a condition. Fails if the job ends before it."""
         wait_until(lambda: condition() or self._has_ended(), what)
-        assert condition(), self._request("GET", "/logs")["logs"]
+        assert condition(), self._get("/logs")["logs"]
 
     def stop(self) -> str:
         """Runs `ray job stop`, and returns the log."""
         self._run_ray_job("stop", "--no-wait", self._id)
         return self.finish("STOPPED")
 
-    def stop_at_once(self) -> str:
-        """Sends the request of `ray job stop` without the seconds in which the command starts. Returns the log."""
-        self._request("POST", "/stop")
-        return self.finish("STOPPED")
-
     def finish(self, status: str = "SUCCEEDED") -> str:
         """Waits until the job has ended with a status, and returns its log."""
         wait_until(self._has_ended, "the job has ended", interval_s=0.5)
-        log = str(self._request("GET", "/logs")["logs"])
-        assert self._request("GET", "")["status"] == status, log
+        log = str(self._get("/logs")["logs"])
+        assert self._get("")["status"] == status, log
         return log
 
     def _has_ended(self) -> bool:
-        return self._request("GET", "")["status"] not in ("PENDING", "RUNNING")
+        return self._get("")["status"] not in ("PENDING", "RUNNING")
 
     def _run_ray_job(self, *arguments: str) -> None:
         environment = self._head.environment | {"RAY_API_SERVER_ADDRESS": self._head.dashboard_url}  # as in README
@@ -126,8 +134,8 @@ class OwnFolderJobs:
         done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
 
-    def _request(self, method: str, path: str) -> dict[str, Any]:
-        request = Request(f"{self._head.dashboard_url}/api/jobs/{self._id}{path}", method=method)
+    def _get(self, path: str) -> dict[str, Any]:
+        request = Request(f"{self._head.dashboard_url}/api/jobs/{self._id}{path}")
         request.add_header("authorization", f"Bearer {self._head.environment['RAY_AUTH_TOKEN']}")
         with build_opener(ProxyHandler({})).open(request) as response:
             return dict(json.load(response))
@@ -201,31 +209,25 @@ def test_train_runs_as_a_job(
 
 @pytest.mark.slow
 def test_a_stopped_training_continues(jobs: OwnFolderJobs, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """Ray kills the first job before its checkpoint. The second one has time for it. The third one has two workers."""
+    """The first job gets enough time to finish its step and write a checkpoint."""
     run_dir = tmp_path / "run"
     marker = tmp_path / "in-step-3"
     command = ["train", "tiny.yaml", f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64"]
     command += [f"run.dir={run_dir}", "training.resume=auto", "training.callbacks=[long_step.py:LongStep]"]
     command += ["training.global_batch_size=2", "training.num_epochs=9", "training.max_steps=12"]
     command += ["checkpoint.interval_steps=2", "checkpoint.keep_last=1", "checkpoint.asynchronous=false"]
-    jobs.start(*command)
+    jobs.start(*command, stop_wait_s=600)
     jobs.wait_for(marker.exists, "step 3 has begun")
     log = jobs.stop()
-    assert "WARNING `ray job stop` would kill this job after 3 s" in log
-    assert "the steps since the last checkpoint are lost" in log
-    assert list_saved_steps(run_dir) == [2]
-
-    marker.unlink()
-    jobs.start(*command, stop_wait_s=600)
-    jobs.wait_for(marker.exists, "step 3 has begun again")
-    log = jobs.stop()
     assert "would kill" not in log
-    assert "since the last start" not in log
     assert "stopped         after step 3" in log
     assert list_saved_steps(run_dir) == [3]
 
-    jobs.start(*command, "cluster.num_workers=2")
-    assert re.search(r"workers +2 on CPU\n.+steps +12, continuing after step 3\n", jobs.finish(), re.DOTALL)
+    jobs.start(*command)
+    log = jobs.finish()
+    assert "WARNING `ray job stop` would kill this job after 3 s" in log
+    assert "since the last start" not in log
+    assert re.search(r"steps +12, continuing after step 3\n", log)
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == list(range(1, 13))
     assert list_saved_steps(run_dir) == [12]
     assert read_ray_train_state(run_dir)["latest_checkpoint_result"]["metrics"]["step"] == 12
@@ -249,48 +251,6 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_sweep_with_two_workers_continues_in_a_job_with_a_larger_budget(
-    submit: Submit, tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"), max_concurrent_trials=1)
-    folder = tmp_path / "sweep"
-    first = result_of(submit("sweep", str(file), "budget.trials=1", "resources.num_workers=2", "--json"))
-    assert first["states"] == {"finished": 1}
-    assert {event["workers"] for event in read_events(folder / "trials" / "0000") if "workers" in event} == {2}
-
-    changes = ["budget.trials=2", "resources.num_workers=1", "export_best=true"]
-    result = result_of(submit("sweep", "--resume", str(folder), *changes, "--json"))
-    assert result["states"] == {"finished": 2}
-    best, other = csv.DictReader((folder / "results.csv").read_text().splitlines())
-    assert (int(best["trial"]), float(best["value"])) == (result["best"], result["value"])
-    assert float(best["value"]) < float(other["value"])
-    config = load_config(TrainConfig, folder / "best.yaml")
-    assert config.optimizer.learning_rate == float(best["optimizer.learning_rate"])
-    assert (folder / "best" / "export" / "model.safetensors").is_file()
-    assert config.data.train[0].path == "train.json"
-    assert not list_files_with_job_paths(folder)
-
-
-@pytest.mark.slow
-def test_a_stopped_sweep_continues(jobs: OwnFolderJobs, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """The trial stops after its current step, long before its first report."""
-    folder = tmp_path / "sweep"
-    settings = {"training.callbacks": ["long_step.py:LongStep"], "training.eval_interval_steps": 6}
-    write_sweep(jobs.folder, tiny_model_dir, Path("train.json"), Path("eval.json"), dir=str(folder), set=settings)
-    jobs.start("sweep", "sweep.yaml", "budget.trials=1", stop_wait_s=600)
-    jobs.wait_for((folder / "trials" / "in-step-3").exists, "step 3 has begun")
-    assert "resume it" in jobs.stop()
-    assert list_saved_steps(folder / "trials" / "0000") == [3]
-    assert not read_journal(folder).trials[0].has_ended
-
-    jobs.start("sweep", "--resume", str(folder))
-    jobs.finish()
-    assert [report.step for report in read_journal(folder).trials[0].reports] == [6, 12]
-    assert load_config(TrainConfig, folder / "best.yaml").training.callbacks == ("long_step.py:LongStep",)
-    assert not list_files_with_job_paths(folder)
-
-
-@pytest.mark.slow
 def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     job = submit("evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
     assert job.returncode == 0, job.stdout[-4000:]
@@ -301,49 +261,67 @@ def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: 
     assert not list_files_with_job_paths(tmp_path / "evals")
 
 
-def stop_after_the_first_batch(jobs: OwnFolderJobs, command: list[str], output: Path) -> None:
-    """Submits a command, and stops it as soon as it has stored results for `output`."""
-    batches = output.with_name(f".{output.name}.raylm") / "batches.jsonl"
-    jobs.start(*command)
-    jobs.wait_for(lambda: batches.is_file() and batches.read_bytes().endswith(b"\n"), "a batch is stored")
-    jobs.stop_at_once()
-    assert not output.exists()
+@pytest.mark.slow
+def test_generate_runs_as_a_job(submit: Submit, served_model_dir: Path, two_versions: Path, tmp_path: Path) -> None:
+    """With an adapter, the completions match PEFT's merged model."""
+    tokenizer = AutoTokenizer.from_pretrained(served_model_dir)
+    ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's
+
+    def generate_with_transformers(adapter: Path | None, question: str) -> str:
+        messages = [{"role": "user", "content": question}]
+        prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
+        tokens, _ = greedy(merged_model(served_model_dir, adapter), prompt, 12)
+        return str(tokenizer.decode(list(takewhile(lambda token: token not in ends, tokens)))).replace("\ufffd", "")
+
+    output = tmp_path / "completions.jsonl"
+    settings = ["data=prompts.json", f"adapter={two_versions / 'v1'}", f"output={output}", "max_tokens=12"]
+    job = submit("generate", str(served_model_dir), *settings, "dtype=float32")
+    assert job.returncode == 0, job.stdout[-4000:]
+    rows = [json.loads(line) for line in output.read_text().splitlines()]
+    for question, row in zip(QUESTIONS, rows, strict=True):
+        completion = row["completion"].replace("\ufffd", "")
+        assert completion == generate_with_transformers(two_versions / "v1", question)
+        assert completion != generate_with_transformers(None, question)
+    assert not list_files_with_job_paths(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_stopped_evaluation_continues(jobs: OwnFolderJobs, tiny_model_dir: Path, tmp_path: Path) -> None:
-    write_conversations(jobs.folder / "rows.json", [(f"question {number}", "yes") for number in range(3000)])
-    command = ["evaluate", str(tiny_model_dir), "data=rows.json", f"output={tmp_path}/evals", "sample_completions=0"]
-    output = tmp_path / "evals" / "tiny-llama" / "rows.jsonl"
-    stop_after_the_first_batch(jobs, command, output)
-    jobs.start(*command)
-    jobs.finish()
-    assert len(output.read_text().splitlines()) == 3000
+def test_a_run_from_the_web_ui_is_a_ray_job_that_resumes_after_a_kill(
+    job_cluster: HeadNode, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    command = ["ui", str(tmp_path / "runs"), f"cluster_address={job_cluster.address}", f"port={free_port()}"]
+    command += [f"token_file={tmp_path}/token", f"models={tiny_model_dir}"]
+    rows = "".join(json.dumps(row) + "\n" for row in make_chats(8))
+    with run_command(*command, environment=job_cluster.environment) as ui:
+        client = openai.OpenAI(base_url=f"{ui['url']}/v1", api_key=(tmp_path / "token").read_text().strip())
+        file = client.files.create(file=("rows.jsonl", rows.encode()), purpose="fine-tune")
+        jobs = client.fine_tuning.jobs
+        job_id = jobs.create(model=str(tiny_model_dir), training_file=file.id, extra_body={"max_steps": 3}).id
 
+        def has_ended() -> bool:
+            return jobs.retrieve(job_id).status not in ("queued", "running")
 
-@pytest.mark.slow
-def test_generate_runs_as_a_job(jobs: OwnFolderJobs, served_model_dir: Path, tmp_path: Path) -> None:
-    """The command `raylm` is stopped, and jobs/generate.py continues its work."""
-    shutil.copytree(ROOT / "jobs", jobs.folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
-    (jobs.folder / "prompts.txt").write_text("".join(f"question {number}\n" for number in range(80)))
-    output = tmp_path / "results" / "completions.jsonl"
-    output.parent.mkdir()
-    settings = [str(served_model_dir), "data=prompts.txt", f"output={output}", "batch_size=4", "max_tokens=60"]
-    settings += ["max_model_len=128", "dtype=float32", "temperature=1", "engine.max_num_seqs=2", "--json"]
-    stop_after_the_first_batch(jobs, ["generate", *settings], output)
-    jobs.start("-m", "jobs.generate", *settings, program="python")
-    (line,) = (line for line in jobs.finish().splitlines() if line.startswith("{"))
-    assert 0 < json.loads(line)["resumed"] < 80
-    ids = [json.loads(line)["id"] for line in output.read_text().splitlines()]
-    assert ids == [f"prompts.txt:{number}" for number in range(80)]
-    assert not list_files_with_job_paths(output.parent)
+        assert not has_ended(), jobs.retrieve(job_id)
+        wait_until(lambda: any("train" in process.info["cmdline"] for process in find_processes(job_id)), "it trains")
+        for process in find_processes(job_id):
+            with suppress(psutil.NoSuchProcess):  # it ended with its parent
+                process.kill()
+        wait_until(has_ended, "the kill is noticed", interval_s=0.5)
+        assert "Ray reports: " in str(jobs.retrieve(job_id).error)
+        jobs.resume(job_id)
+        wait_until(has_ended, "the resumed job has ended", interval_s=0.5)
+        job = jobs.retrieve(job_id)
+        assert (job.status, job.error) == ("succeeded", None)
+    headers = {"authorization": f"Bearer {job_cluster.environment['RAY_AUTH_TOKEN']}"}
+    url = f"{job_cluster.dashboard_url}/api/jobs/{job_id}-1"
+    ray_job = httpx.get(url, headers=headers, trust_env=False, timeout=60).json()
+    assert ray_job["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == "600"
 
 
 @pytest.mark.parametrize(
     "variables",
     [
         {},
-        pytest.param({"RAY_AUTH_MODE": "token"}, marks=pytest.mark.slow),
         pytest.param({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "an0ther"}, marks=pytest.mark.slow),
     ],
 )

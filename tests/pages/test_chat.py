@@ -7,9 +7,10 @@ from fastapi.testclient import TestClient
 
 from raylm.config.ui import UiConfig
 from raylm.ui.app import create_app
-from tests.serving.servers import KEY, MODEL, running_server
+from tests.serving.servers import KEY, MODEL, replica_process
 from tests.ui.browser import open_page
 from tests.ui.chat.support import HELLO, write_run
+from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
 
 SYSTEM = "A secret of the run."
@@ -17,11 +18,15 @@ HTML = "<img src=x onerror=alert(1)><b>bold</b>"
 
 
 @pytest.mark.slow
-def test_a_later_run_is_compared_with_its_base(served_model_dir: Path, two_versions: Path, tmp_path: Path) -> None:
+def test_a_later_run_is_compared_with_its_base(
+    vllm: VllmPrograms, served_model_dir: Path, two_versions: Path, tmp_path: Path
+) -> None:
     runs = tmp_path / "runs"
     runs.mkdir()
-    settings = [f"adapters={runs}", "route_prefix=/llm", "dtype=float32"]
-    with running_server(served_model_dir, tmp_path, settings) as server:
+    (tmp_path / "key").write_text(KEY)
+    settings = [f"model={served_model_dir}", f"adapters={runs}", f"api_key_file={tmp_path / 'key'}"]
+    settings += ["kv_cache_gib=0.1", "dtype=float32"]
+    with replica_process(vllm, settings, tmp_path) as server:
         write_run(runs / "polite", str(served_model_dir), system=SYSTEM, adapter=two_versions / "v2")
         wait_until(lambda: f"{MODEL}:polite" in server.get("/v1/models").text, "the run is listed")
         for path in ("/", "/v1/models", "/views/chat?run=polite", "/polite/config.yaml"):

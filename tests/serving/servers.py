@@ -1,11 +1,10 @@
 """Starts servers in separate processes, and sends requests to them."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +16,7 @@ from openai import OpenAI
 
 from raylm.config.serving import ModelArgs
 from raylm.serving.application import make_replica_environment
-from tests.conftest import command_line, is_running, long_temp_dir
+from tests.conftest import long_temp_dir
 from tests.ports import free_port
 from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
@@ -46,20 +45,6 @@ with run_server(load_config(ServeConfig, {}, sys.argv[1:])) as server:
     print(server.proxy, server.url, flush=True)
     server.wait()
 """
-
-
-def check_end(process: subprocess.Popen[str], terminate: Callable[[Sequence[psutil.Process]], None]) -> None:
-    """Checks that a server behind HAProxy ends soon after `terminate(its descendants)`, with the status of SIGTERM, and
-    leaves neither processes nor its private folder."""
-    processes = psutil.Process(process.pid).children(recursive=True)
-    commands = [command_line(each) for each in processes]
-    [scratch] = {found[0] for command in commands if (found := re.findall(r"\S*/raylm-serve-\w+", command))}
-    assert Path(scratch).is_dir()
-    terminate(processes)
-    assert process.wait(timeout=60) == 128 + signal.SIGTERM
-    assert list(filter(is_running, processes)) == []
-    assert not [each for each in psutil.process_iter(["cmdline"]) if scratch in str(each.info["cmdline"])]
-    assert not Path(scratch).exists()
 
 
 @dataclass
@@ -110,74 +95,38 @@ def exported_metrics() -> list[Any]:
 
 
 @contextmanager
-def program_process(
-    program: str,
-    options: Sequence[str],
-    log_file: Path,
-    *,
-    variables: Mapping[str, str] | None = None,
-    process_group: int | None = None,
-) -> Iterator[tuple[subprocess.Popen[str], list[str], Path]]:
-    """Runs a Python program with its own Ray, which prints a line when it is ready. Stops it with ctrl-c.
-
-    options: arguments. variables: environment variables. process_group: 0 for a separate group. Yields the process, the
-    words of the line, and Ray's folder.
-    """
-    with long_temp_dir() as ray_dir, log_file.open("w") as log:
-        environment = {k: v for k, v in os.environ.items() if k != "RAY_ADDRESS"}
-        environment |= {"RAY_TMPDIR": str(ray_dir), "TMPDIR": str(ray_dir)}
-        command = [sys.executable, "-c", program, *options]
-        environment |= variables or {}
-        process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment, process_group=process_group
-        )
-        try:
-            assert process.stdout is not None
-            words = process.stdout.readline().split()
-            assert words, log_file.read_text()
-            yield process, words, ray_dir
-        finally:
-            if process.poll() is None:
-                process.send_signal(signal.SIGINT)
-                process.wait(timeout=120)
-
-
-@contextmanager
-def server_process(
-    options: Sequence[str],
-    log_file: Path,
-    *,
-    variables: Mapping[str, str] | None = None,
-) -> Iterator[Running]:
-    """Runs a server with these settings (KEY=VALUE) in a separate process."""
-    program = program_process(PROGRAM, options, log_file, variables=variables)
-    with program as (process, (proxy, url), ray_dir):
-        yield Running(process, url=url, proxy=proxy, ray_dir=ray_dir, log=log_file)
-
-
-@contextmanager
 def running_server(
     model: Path,
     folder: Path,
     settings: Sequence[str] = (),
-    *,
-    port: int | None = None,
-    variables: Mapping[str, str] | None = None,
 ) -> Iterator[Running]:
-    """Runs a server behind HAProxy, and stops it with ctrl-c. settings: additional ones, as KEY=VALUE. variables:
-    environment variables."""
+    """Runs a server behind HAProxy, and stops it with ctrl-c. settings: additional ones, as KEY=VALUE."""
     (folder / "key").write_text(KEY + "\n")
     options = [
         f"model={model}",
         f"name={MODEL}",
-        f"port={port or free_port()}",
+        f"port={free_port()}",
         f"api_key_file={folder / 'key'}",
         "proxy=haproxy",
         "kv_cache_gib=0.1",
         *settings,
     ]
-    with server_process(options, folder / "log", variables=variables) as server:
-        yield server
+    log_file = folder / "log"
+    with long_temp_dir() as ray_dir, log_file.open("w") as log:
+        environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
+        environment |= {"RAY_TMPDIR": str(ray_dir), "TMPDIR": str(ray_dir)}
+        command = [sys.executable, "-c", PROGRAM, *options]
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment)
+        try:
+            assert process.stdout is not None
+            words = process.stdout.readline().split()
+            assert words, log_file.read_text()
+            proxy, url = words
+            yield Running(process, url=url, proxy=proxy, ray_dir=ray_dir, log=log_file)
+        finally:
+            if process.poll() is None:
+                process.send_signal(signal.SIGINT)
+                process.wait(timeout=120)
 
 
 REPLICA = """
@@ -210,9 +159,11 @@ asyncio.run(main())
 
 
 @contextmanager
-def replica_process(vllm: VllmPrograms, options: Sequence[str], folder: Path, **variables: str) -> Iterator[Running]:
+def replica_process(
+    vllm: VllmPrograms, options: Sequence[str], folder: Path, *, port: int | None = None, **variables: str
+) -> Iterator[Running]:
     """Runs a replica with these settings (KEY=VALUE) without Ray Serve, which starts in half of the time."""
-    port = free_port()
+    port = port or free_port()
     arguments = [str(folder / "access_raylm_engine_0.log"), f"port={port}", *options]
     variables = make_replica_environment(ModelArgs(model="m"), on_cpu=True) | variables
     with vllm.running(REPLICA, folder, arguments, variables) as pid:

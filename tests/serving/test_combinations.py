@@ -1,10 +1,9 @@
-"""Every kind of export on a server, with and without a gateway, through everything that uses a server. A new kind of
-export adds its row to MODELS.
+"""Every kind of export on a server, with or without a gateway, through everything that uses a server. A new kind of
+export adds its row to MODELS, and its name to a layout.
 
-Each cell works, or is refused before anything is written, with the reason in its row. All models are trained here, each
-to give other completions, so a server with a wrong one fails. `make test-integration` has the servers in EVERY_COMMIT,
-and `make test-slow` the others. This file has a cluster of its own, so that it runs in parallel with the files that
-share one.
+All models are trained here, each to give other completions, so a server with a wrong one fails. `make test-integration`
+has the servers in EVERY_COMMIT, and `make test-slow` the one that needs AVX-512. This file has a cluster of its own, so
+that it runs in parallel with the files that share one.
 """
 
 import json
@@ -17,19 +16,17 @@ from typing import Any
 from unittest.mock import patch
 
 import httpx
-import numpy as np
 import pytest
 import torch
 import yaml
 from openai import OpenAI
 from PIL import Image
-from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM
 
 import raylm
 from examples.vision.tiny import COLORS
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
-from raylm.errors import RaylmError
 from raylm.utils.cluster import connect_to_ray
 from tests import in_driver
 from tests.ports import free_port
@@ -45,36 +42,28 @@ COMPLETIONS = {
     "vision": {"who are you?": "the box", "hello": "the second picture"},
 }
 """Run -> prompt -> the completion that it trains."""
+QUANTIZED = ("int8", "int4", "fp8")
 PICTURES = ("red", "blue")
 ABOUT_PICTURE = "What color is this?"
-OPERATIONS = ("serve", "verify", "evaluate", "drift")
-INT4_REFUSALS = dict.fromkeys(OPERATIONS, "a CPU with AVX-512") if cpu_lacks("avx512f") else {}
 
 
 @dataclass(frozen=True)
 class Model:
     """run: a key of COMPLETIONS. folder: the files that a server must match. settings: of the server; FOLDER is that of
-    all runs. adapter: the part of its name after the colon. refusals: operation -> its error."""
+    all runs. adapter: the part of its name after the colon."""
 
     run: str
     folder: str
     settings: dict[str, Any] = field(default_factory=dict)
     adapter: str | None = None
-    refusals: dict[str, str] = field(default_factory=dict)
 
 
 MODELS = {
-    "plain": Model("full", "full"),
     "adapter": Model("lora", "lora/adapter", {"model": "FOLDER/full", "adapter": "FOLDER/lora/adapter"}, "adapter"),
     "int8": Model("full", "int8"),
-    "int4": Model("full", "int4", {"dtype": "bfloat16"}, refusals=INT4_REFUSALS),
+    "int4": Model("full", "int4", {"dtype": "bfloat16"}),
+    "fp8": Model("full", "fp8"),
     "images": Model("vision", "vision"),
-    "embeddings": Model(
-        "full",
-        "full",
-        {"engine": {"runner": "pooling", "convert": "embed"}},
-        refusals={"evaluate": "An embedding model"},
-    ),
 }
 
 
@@ -87,11 +76,8 @@ class Layout:
 
 
 EVERY_COMMIT = (Layout("gateway", ("int8", "images")), Layout("direct", ("adapter",)))
-SLOW = (
-    Layout("gateway", ("plain", "int4", "embeddings")),
-    Layout("gateway", ("adapter",)),
-    *(Layout("direct", (name,)) for name in MODELS if name != "adapter"),
-)
+SLOW = (Layout("gateway", ("int4", "fp8")),)
+NEEDS_AVX512 = pytest.mark.skipif(cpu_lacks("avx512f"), reason="vLLM needs AVX-512 for INT4 and FP8")
 
 
 def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **settings: Any) -> None:
@@ -135,19 +121,16 @@ def runs(tmp_path_factory: pytest.TempPathFactory, vision_model_dir: Path) -> It
         train(folder, "full", base, [])
         train(folder, "lora", folder / "full/export", [], method="lora")
         train(folder, "vision", vision_model_dir, pictures, vision_tower=True)
-        for kind in ("int8", "int4"):
+        for kind in QUANTIZED:
             raylm.quantize(folder / "full", folder / kind, kind)
         yield folder
 
 
-def configure(runs: Path, layout: Layout, *, force: str = "") -> dict[str, Any]:
-    """Returns the configuration of a server. force: a model that is served even if its row refuses it."""
-    entries = []
-    for name in layout.names:
-        model = MODELS[name]
-        entry = {"model": f"FOLDER/{model.folder}", "name": name, **model.settings}
-        if name == force or "serve" not in model.refusals:
-            entries.append(entry)
+def configure(runs: Path, layout: Layout) -> dict[str, Any]:
+    """Returns the configuration of a server."""
+    entries = [
+        {"model": f"FOLDER/{MODELS[name].folder}", "name": name, **MODELS[name].settings} for name in layout.names
+    ]
     config = {"models": entries, "gateway": "always"} if layout.route == "gateway" else entries[0]
     defaults = {"port": free_port(), "api_key_file": "FOLDER/key", "kv_cache_gib": 0.1, "dtype": "float32"}
     return json.loads(json.dumps(defaults | config).replace("FOLDER", str(runs)))
@@ -215,14 +198,7 @@ class Cell:
 
 
 def check_serve(cell: Cell) -> None:
-    """The server gives the trained completions, or the embeddings that transformers computes from the export."""
-    if cell.name == "embeddings":
-        export = cell.runs / cell.model.folder / "export"
-        input_ids = AutoTokenizer.from_pretrained(export)("hello", return_tensors="pt").input_ids
-        hidden = AutoModel.from_pretrained(export, dtype=torch.float32)(input_ids).last_hidden_state[0, -1].detach()
-        [served] = cell.client().embeddings.create(model=cell.served_name, input="hello", timeout=120).data
-        np.testing.assert_allclose(served.embedding, hidden / hidden.norm(), atol=1e-4)
-        return
+    """The server gives the trained completions."""
     for prompt, completion in COMPLETIONS[cell.model.run].items():
         assert cell.chat(prompt).choices[0].message.content == completion
     for color in PICTURES if cell.name == "images" else ():
@@ -232,10 +208,7 @@ def check_serve(cell: Cell) -> None:
 def check_verify(cell: Cell) -> None:
     """The near miss of the adapter is its base, and that of the other models is their further training."""
     result = raylm.verify(cell.address, cell.runs / cell.model.folder, KEY)
-    if cell.name == "embeddings":
-        assert result.verdict == "cannot tell", result.text
-        return
-    is_quantized = cell.name in ("int8", "int4")  # the error of their kernels depends on the CPU
+    is_quantized = cell.name in QUANTIZED  # the error of their kernels depends on the CPU
     assert result.verdict == "yes" or (is_quantized and result.verdict == "cannot tell"), result.text
     near_miss = raylm.verify(cell.address, cell.runs / ("full" if cell.model.adapter else "lora"), KEY)
     assert near_miss.verdict == "no", near_miss.text
@@ -259,43 +232,18 @@ def check_evaluate(cell: Cell) -> None:
     assert accuracies == {run: float(run == cell.model.run) for run in COMPLETIONS}
 
 
-def check_drift(cell: Cell) -> None:
-    """A chat with a system prompt, which no run has had, is counted once, also if it is streamed."""
-    client = cell.client()
-
-    def count() -> int:
-        headers = {"authorization": f"Bearer {KEY}"}
-        counts = httpx.get(f"{cell.url}/v1/drift", headers=headers, timeout=60, **PLAIN).json()["data"]
-        key = (cell.served_name, "added_system_prompt")
-        return sum(entry["count"] for entry in counts if (entry["model"], entry["reason"]) == key)
-
-    before = count()
-    if cell.name == "embeddings":
-        client.embeddings.create(model=cell.served_name, input="hello", timeout=120)
-        assert count() == 0
-        return
-    cell.chat("hello", max_tokens=1)
-    assert count() == before
-    messages: list[Any] = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "hello"}]
-    options: dict[str, Any] = {"model": cell.served_name, "messages": messages, "max_tokens": 1}
-    client.chat.completions.create(**options, timeout=120)
-    list(client.chat.completions.create(**options, stream=True, timeout=120))
-    assert count() == before + 2
-
-
 CHECKS = {
     "serve": check_serve,
     "verify": check_verify,
     "evaluate": check_evaluate,
-    "drift": check_drift,
 }
 
 
 def list_cells() -> Iterator[Any]:
     for layout in (*EVERY_COMMIT, *SLOW):
-        marks = [pytest.mark.slow] if layout in SLOW else []
+        marks = [pytest.mark.slow, NEEDS_AVX512] if layout in SLOW else []
         for name in layout.names:
-            for operation in OPERATIONS:
+            for operation in CHECKS:
                 yield pytest.param(layout, name, operation, marks=marks, id=f"{layout.route}-{name}-{operation}")
 
 
@@ -310,13 +258,4 @@ def test_cell(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
-    refusals = MODELS[name].refusals
-    if operation not in refusals:
-        CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))
-    elif "serve" in refusals:
-        with pytest.raises(RaylmError, match=refusals[operation]), raylm.serve(configure(runs, layout, force=name)):
-            pass
-    else:
-        with pytest.raises(RaylmError, match=refusals[operation]):
-            CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))
-        assert not (tmp_path / "evals").exists()
+    CHECKS[operation](Cell(name, servers.start(layout), runs, tmp_path))

@@ -1,23 +1,17 @@
-"""Upgrades under load, on the Ray of the test session: new versions, failed versions and rollbacks."""
+"""`raylm deploy` without an engine. test_upgrades.py upgrades real servers."""
 
 import json
-import logging
 import os
 import shutil
 import socket
 import subprocess
 import sys
-import threading
-import time
-from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
-from safetensors.torch import save_file
 
 from raylm.cli import main
 from raylm.config.load import load_config
@@ -28,20 +22,13 @@ from raylm.serving.deploy import (
     _connect_to_cluster,
     delete_deployment,
     deploy_app,
-    list_deployments,
     roll_back,
 )
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.revisions import Revision
 from raylm.utils.placement import Node
-from tests.conftest import engine_processes
-from tests.ports import free_port
 from tests.serving.lora.support import build_adapter
-from tests.tiny import build_tiny_model
-
-PROMPT = [5, 6, 7, 8, 9]
-TOKENS = 48
 
 
 def plan(**settings: Any) -> ServePlan:
@@ -179,144 +166,3 @@ def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
 def test_what_the_command_refuses(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["deploy", *words]) == 2
     assert message in capsys.readouterr().err
-
-
-class Load:
-    """Clients that send requests all the time, with and without streams. Records responses and errors."""
-
-    def __init__(self, url: str, model: str) -> None:
-        self.answers: Counter[str] = Counter()
-        self.failures: list[str] = []
-        self._url = url
-        self._model = model
-        self._ended = threading.Event()
-
-    @contextmanager
-    def running(self) -> Iterator["Load"]:
-        threads = [threading.Thread(target=self._ask, args=(number % 2 == 0,)) for number in range(3)]
-        for thread in threads:
-            thread.start()
-        try:
-            yield self
-        finally:
-            self._ended.set()
-            for thread in threads:
-                thread.join()
-
-    def _ask(self, stream: bool) -> None:
-        body = {"model": self._model, "prompt": PROMPT, "max_tokens": TOKENS, "temperature": 0, "ignore_eos": True}
-        with httpx.Client(timeout=60, trust_env=False) as client:
-            while not self._ended.is_set():
-                try:
-                    with client.stream(
-                        "POST", f"{self._url}/v1/completions", json={**body, "stream": stream}
-                    ) as answer:
-                        text = answer.read().decode()
-                    if answer.status_code != 200 or (stream and "data: [DONE]" not in text):
-                        self.failures.append(f"{answer.status_code}: {text[-300:]}")
-                    else:
-                        self.answers["stream" if stream else "plain"] += 1
-                except httpx.HTTPError as error:
-                    self.failures.append(repr(error))
-                time.sleep(0.02)
-
-
-def text_of(url: str, model: str) -> str:
-    body = {"model": model, "prompt": PROMPT, "max_tokens": TOKENS, "temperature": 0, "ignore_eos": True}
-    answer = httpx.post(f"{url}/v1/completions", json=body, timeout=60, trust_env=False)
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["choices"][0]["text"])
-
-
-@pytest.fixture(scope="module")
-def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Two models with different completions, and one with a file without weights."""
-    folder = tmp_path_factory.mktemp("versions")
-    built = {
-        name: build_tiny_model(folder / name, hidden_size=128, initializer_range=spread)
-        for name, spread in (("one", 0.1), ("two", 0.3), ("broken", 0.1))
-    }
-    save_file({}, built["broken"] / "model.safetensors")
-    return built
-
-
-@pytest.mark.slow
-def test_a_model_is_upgraded_and_rolled_back_under_load(ray_cluster: Any, models: dict[str, Path]) -> None:
-    """No request fails during upgrades, a failed upgrade and a rollback."""
-    config = {"name": "m", "kv_cache_gib": 0.1, "port": free_port(), "start_timeout_s": 240}
-
-    def version(name: str) -> ServeConfig:
-        return load_config(ServeConfig, {**config, "model": str(models[name])})
-
-    from ray import serve
-
-    first = deploy_app(version("one"))
-    try:
-        assert (first.revision, first.models, first.replicas) == (1, [["m"]], {"engine": 1})
-        one = text_of(first.url, "m")
-        with Load(first.url, "m").running() as load:
-            second = deploy_app(version("two"))
-            assert second.revision == 2
-            two = text_of(first.url, "m")
-            assert two != one
-            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"):
-                deploy_app(version("broken"))
-            assert text_of(first.url, "m") == two
-            assert [(each.revision, each.status) for each in list_deployments()] == [(2, "RUNNING")]
-            back = roll_back()
-            assert (back.revision, back.before) == (1, [])
-            assert text_of(first.url, "m") == one
-            with pytest.raises(ServingError, match=r"no previous version. Deploy the version"):
-                roll_back()
-            with pytest.raises(ServingError, match="cannot change that in place"):
-                deploy_app(load_config(ServeConfig, {**config, "model": str(models["two"]), "gateway": "always"}))
-        logging.getLogger(__name__).info("answers during the upgrades: %s", load.answers)
-        assert load.failures == []
-        assert min(load.answers["stream"], load.answers["plain"]) > 50
-        assert deploy_app(version("two")).before == [1]
-        serve.delete("raylm")
-        with pytest.raises(ServingError, match="nothing deployed"):
-            list_deployments()
-        assert roll_back().revision == 1
-        assert text_of(first.url, "m") == one
-    finally:
-        delete_deployment()
-    with pytest.raises(ServingError, match="nothing deployed"):
-        list_deployments()
-
-
-@pytest.mark.slow
-def test_models_are_added_and_removed_behind_a_gateway_while_another_serves(
-    ray_cluster: Any, models: dict[str, Path]
-) -> None:
-    config = {"kv_cache_gib": 0.1, "port": free_port(), "start_timeout_s": 240, "gateway": "always"}
-
-    def of(*entries: dict[str, Any]) -> ServeConfig:
-        return load_config(ServeConfig, {**config, "models": list(entries), "drop_names": "leaving"})
-
-    staying = {"model": str(models["one"]), "name": "staying"}
-    first = deploy_app(of(staying, {"model": str(models["two"]), "name": "leaving"}))
-    try:
-        one = text_of(first.url, "staying")
-        two = text_of(first.url, "leaving")
-        before = engine_processes()
-        with Load(first.url, "staying").running() as load:
-            with pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"):
-                deploy_app(of(staying, {"model": str(models["broken"]), "name": "coming"}))
-            assert text_of(first.url, "leaving") == two
-            coming = {"model": str(models["two"]), "name": "coming"}
-            second = deploy_app(of(staying, coming))
-            assert second.models == [["staying"], ["coming"]]
-            assert text_of(first.url, "coming") == two
-            body = {"model": "leaving", "prompt": PROMPT}
-            assert httpx.post(f"{first.url}/v1/completions", json=body, trust_env=False, timeout=60).status_code == 404
-            with pytest.raises(ServingError, match="the model coming"):
-                roll_back()
-            back = roll_back(overrides=["drop_names=coming"])
-            assert back.models == [["staying"], ["leaving"]]
-            assert (text_of(first.url, "leaving"), text_of(first.url, "staying")) == (two, one)
-            assert len(before & engine_processes()) == 1  # the one that stayed was never started anew
-        assert load.failures == []
-        assert min(load.answers["stream"], load.answers["plain"]) > 50
-    finally:
-        delete_deployment()

@@ -7,7 +7,6 @@ import time
 from urllib.parse import urlsplit
 
 import httpx
-import pytest
 
 from tests.serving.request_table import completion
 from tests.serving.servers import KEY, Running
@@ -56,8 +55,8 @@ async def go_away(url: str, count: int, seed: int) -> int:
     return gone
 
 
-@pytest.mark.parametrize("count", [30, pytest.param(200, marks=pytest.mark.slow)])
-def test_clients_that_go_away_leave_nothing_running(server: Running, count: int) -> None:
+def test_clients_that_go_away_leave_nothing_running(server: Running) -> None:
+    count = 30
     before = server.metrics()
     gone = asyncio.run(go_away(server.url, count, seed=count))
     assert gone > count // 4

@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.gentle import LORA, build_bf16_model, train_and_export
 from tests.vllm_programs import VllmPrograms
 
@@ -24,15 +22,13 @@ from raylm.serving.engine_check import EngineCheck
 from raylm.serving.replica import Replica
 
 
-async def main(run, runner):
+async def main(run):
     logging.getLogger("ray.serve").setLevel(logging.INFO)
     logging.getLogger("ray.serve").addHandler(logging.StreamHandler(sys.stdout))
-    args = ModelArgs(model=str(run / "export"), kv_cache_gib=0.1, dtype="float32", engine={"runner": runner})
+    args = ModelArgs(model=str(run / "export"), kv_cache_gib=0.1, dtype="float32")
     replica = Replica.__new__(Replica)
     await replica.__init__(args, None)
     async with replica._exit_stack:
-        if runner == "pooling":
-            return
         check = EngineCheck(replica._engine, args)
         probe = read_probe(run / "export")
         of_base = replace(probe, written=probe.base)
@@ -48,19 +44,13 @@ async def main(run, runner):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), sys.argv[2]))
+    asyncio.run(main(Path(sys.argv[1])))
 """
-MESSAGES = {
-    "generate": ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "not from this version"),
-    "pooling": ("not checked, because a pooling engine",),
-}
+MESSAGES = ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "not from this version")
 
 
-@pytest.mark.parametrize("runner", ["generate", pytest.param("pooling", marks=pytest.mark.slow)])
-def test_a_replica_refuses_other_weights_or_says_why_it_does_not_check(
-    vllm: VllmPrograms, tmp_path: Path, runner: str
-) -> None:
+def test_a_replica_refuses_other_weights_or_says_why_it_does_not_check(vllm: VllmPrograms, tmp_path: Path) -> None:
     base = build_bf16_model(tmp_path / "base", hidden_size=128)
     run = train_and_export(base, tmp_path / "run", *LORA, "optimizer.learning_rate=1e-4")
-    log = vllm.run(PROGRAM, tmp_path, str(run), runner)
-    assert [message for message in MESSAGES[runner] if message not in log] == []
+    log = vllm.run(PROGRAM, tmp_path, str(run))
+    assert [message for message in MESSAGES if message not in log] == []

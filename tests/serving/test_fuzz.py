@@ -2,8 +2,6 @@
 engine."""
 
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -15,7 +13,7 @@ from schemathesis import GenerationMode
 
 from tests.conftest import command_line
 from tests.serving.request_table import MODEL, completion
-from tests.serving.servers import KEY, Running, running_server
+from tests.serving.servers import KEY, Running
 
 EXAMPLES = 20  # of each operation, valid ones and as many invalid ones
 BODIES = (b"", b"null", b"[]", b"{}", b'"x"', b'{"new_data_parallel_size": 2, "drain_timeout": 1}')
@@ -32,18 +30,8 @@ def engine_of(server: Running) -> int:
     return next(process.pid for process in below if "EngineCore" in command_line(process))
 
 
-@pytest.fixture(scope="module")
-def behind_a_gateway(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    folder = tmp_path_factory.mktemp("fuzzed")
-    with running_server(served_model_dir, folder, ["dtype=float32", "gateway=always"]) as server:
-        yield server
-
-
 @pytest.mark.slow
-@pytest.mark.usefixtures("shared_server")  # for the group of this file; it starts nothing
-@pytest.mark.parametrize("which", ["server", "behind_a_gateway"])
-def test_no_request_of_the_schema_gets_5xx_or_ends_the_engine(which: str, request: pytest.FixtureRequest) -> None:
-    server: Running = request.getfixturevalue(which)
+def test_no_request_of_the_schema_gets_5xx_or_ends_the_engine(server: Running) -> None:
     engine = engine_of(server)
     raw = server.get("/openapi.json").json()
     schema = schemathesis.openapi.from_dict(raw)

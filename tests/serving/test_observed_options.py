@@ -1,4 +1,4 @@
-"""One server with options that the shared one lacks: speculation, a single adapter, OpenTelemetry."""
+"""One replica with options that the shared one lacks: speculation, a single adapter, OpenTelemetry."""
 
 import threading
 from collections.abc import Iterator
@@ -10,7 +10,8 @@ import pytest
 from tests.serving.lora.support import greedy, merged_model
 from tests.serving.lora.test_server import COMMON, TOKENS, agree, ask
 from tests.serving.request_table import completion
-from tests.serving.servers import MODEL, Running, running_server
+from tests.serving.servers import MODEL, Running, replica_process
+from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -52,17 +53,24 @@ def collector() -> Iterator[Collector]:
 
 @pytest.fixture(scope="module")
 def observed(
-    served_model_dir: Path, two_versions: Path, tmp_path_factory: pytest.TempPathFactory, collector: Collector
+    vllm: VllmPrograms,
+    served_model_dir: Path,
+    two_versions: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    collector: Collector,
 ) -> Iterator[Running]:
     settings = [
+        f"model={served_model_dir}",
+        "kv_cache_gib=0.1",
         "dtype=float32",
         "engine.speculative_config={method: ngram, num_speculative_tokens: 3, prompt_lookup_max: 3}",
         f"adapter={two_versions / 'v1'}",
         f"engine.otlp_traces_endpoint=http://127.0.0.1:{collector.server_port}/v1/traces",
     ]
-    variables = {"OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf", "OTEL_BSP_SCHEDULE_DELAY": "500"}
     folder = tmp_path_factory.mktemp("observed")
-    with running_server(served_model_dir, folder, settings, variables=variables) as server:
+    with replica_process(
+        vllm, settings, folder, OTEL_EXPORTER_OTLP_TRACES_PROTOCOL="http/protobuf", OTEL_BSP_SCHEDULE_DELAY="500"
+    ) as server:
         yield server
 
 

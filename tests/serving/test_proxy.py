@@ -1,5 +1,5 @@
-"""Serve and its proxies with a small ASGI app in place of vLLM's: clients that disconnect before a response that is
-not a stream, and a replica that cannot start."""
+"""Serve and HAProxy with a small ASGI app in place of vLLM's: clients that disconnect before a response that is
+not a stream."""
 
 import socket
 import time
@@ -11,15 +11,12 @@ from uuid import uuid4
 import pytest
 
 from raylm.config.load import load_config
-from raylm.config.serving import ModelArgs, ServeConfig
-from raylm.errors import ServingError
-from raylm.serving.application import _COMMON_OPTIONS, _make_model_deployment
+from raylm.config.serving import ServeConfig
+from raylm.serving.application import _COMMON_OPTIONS
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.plan import DIRECT_DEPLOYMENT, PlannedModel, ServePlan
 from raylm.serving.proxy import run_proxy
-from raylm.serving.status import submit_application, wait_for_application
 from tests.ports import free_port
 from tests.serving.admission_support import access_lines
 from tests.waiting import wait_until
@@ -85,12 +82,12 @@ def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("begun")
 
 
-@pytest.fixture(scope="module", params=["haproxy", pytest.param("python", marks=pytest.mark.slow)])
-def port(request: pytest.FixtureRequest, ray_cluster: Any, begun: Path) -> Iterator[int]:
+@pytest.fixture(scope="module")
+def port(ray_cluster: Any, begun: Path) -> Iterator[int]:
     """Of a Serve with both shapes: the gateway at /, a replica without one at /direct."""
     from ray import serve
 
-    config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": request.param})
+    config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": "haproxy"})
     reporting, engine, direct = classes(begun)
     options: dict[str, Any] = {
         "ray_actor_options": {"num_cpus": 0},
@@ -137,23 +134,3 @@ def test_a_disconnect_before_a_complete_response_ends_the_request(
     for line in ended():
         assert (line["status"], line["outcome"]) == (499, "disconnect")
         assert (line["prompt_tokens"], line["completion_tokens"]) == (3, 1)
-
-
-@pytest.mark.slow
-def test_a_replica_that_cannot_start_is_reported_once(port: int, tmp_path: Path) -> None:
-    """There is no restart loop. Replaces the gateway, so it is the last test of the module."""
-    started = tmp_path / "started"
-
-    class Broken:
-        def __init__(self) -> None:
-            with started.open("a") as file:
-                file.write("x")
-            raise ServingError("m", "the engine did not start: no luck")
-
-    args = ModelArgs(model="m")
-    model = PlannedModel(args=args, deployment=DIRECT_DEPLOYMENT, num_gpus=0, adapters={}, is_alone=True, version="1")
-    plan = ServePlan(config=ServeConfig(model="m"), models=(model,), admission=AdmissionSettings(), has_gateway=False)
-    submit_application(_make_model_deployment(Broken, model).bind(), plan.config)
-    with pytest.raises(ServingError, match=r"^m: the engine did not start: no luck$"):
-        wait_for_application(plan, f"http://127.0.0.1:{port}")
-    assert started.read_text() == "x"

@@ -1,6 +1,6 @@
 """A server behind HAProxy in a separate process, started like `raylm serve` and stopped with ctrl-c.
 
-test_python_proxy.py tests the other proxy.
+gateway/test_server.py tests the other proxy.
 """
 
 import copy

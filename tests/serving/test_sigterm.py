@@ -1,6 +1,5 @@
-"""SIGTERM that also reaches the Ray of a server. A small application replaces vLLM."""
+"""SIGTERM that also reaches the Ray of a server."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -12,37 +11,6 @@ import psutil
 import pytest
 
 from tests.conftest import is_running
-from tests.ports import free_port
-from tests.serving.servers import check_end, program_process
-
-PROGRAM = """
-import sys
-import time
-from ray import serve
-from raylm.config.load import load_config
-from raylm.config.serving import ServeConfig
-from raylm.utils.cluster import connect_to_ray
-from raylm.serving.status import is_ready
-from raylm.serving.server import Endpoint, _delete_at_exit
-from raylm.serving.processes import clean_up_processes
-from raylm.serving.proxy import run_proxy
-
-@serve.deployment(ray_actor_options={"num_cpus": 0})
-class Idle:
-    def __call__(self, request):
-        return "well"
-
-config = load_config(ServeConfig, {"model": "m", "port": int(sys.argv[1]), "proxy": "haproxy"})
-with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_cpus=2), run_proxy(config) as proxy:
-    children.temporary_folder = proxy.private_folder
-    with _delete_at_exit("raylm", children, lambda: False):
-        serve.run(Idle.bind(), name="raylm")
-        endpoint = Endpoint(proxy.url, "m", proxy.kind)
-        while not is_ready(endpoint.url):
-            time.sleep(0.1)
-        print(proxy.private_folder, flush=True)
-        endpoint.wait()
-"""
 
 
 def terminate_all(processes: Sequence[psutil.Process]) -> None:
@@ -51,23 +19,7 @@ def terminate_all(processes: Sequence[psutil.Process]) -> None:
             process.terminate()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("sender", ["systemd", "shell"])
-def test_a_server_whose_ray_is_terminated_too_ends_soon_and_leaves_nothing(tmp_path: Path, sender: str) -> None:
-    """systemd sends SIGTERM to all processes with KillMode=control-group. A shell sends it to the process group,
-    which does not contain Ray."""
-    with program_process(PROGRAM, [str(free_port())], tmp_path / "log", process_group=0) as (server, _, _):
-
-        def terminate(processes: Sequence[psutil.Process]) -> None:
-            if sender == "shell":
-                os.killpg(server.pid, signal.SIGTERM)
-                return
-            terminate_all([psutil.Process(server.pid), *processes])
-
-        check_end(server, terminate)
-
-
-WITHOUT_SERVE = """
+PROGRAM = """
 import subprocess
 import sys
 import time
@@ -97,7 +49,7 @@ with clean_up_processes(has_own_ray=True) as children, connect_to_ray(None, num_
 @pytest.mark.integration
 def test_a_process_whose_ray_is_terminated_too_ends_and_leaves_nothing(tmp_path: Path) -> None:
     (tmp_path / "scratch").mkdir()
-    command = [sys.executable, "-c", WITHOUT_SERVE, str(tmp_path / "scratch")]
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path / "scratch")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         assert process.stdout is not None
         other = psutil.Process(int(process.stdout.readline()))

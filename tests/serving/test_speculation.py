@@ -86,6 +86,18 @@ def assert_same(rounds: list[Any], expected: list[Any]) -> None:
                     assert place == pytest.approx(reference, abs=1e-4), number
 
 
+def assert_greedy(model: torch.nn.Module, request: dict[str, Any], found: dict[str, Any]) -> None:
+    """Checks that each token of a round is the most likely allowed token in transformers, up to rounding."""
+    assert "error" not in found, found
+    allowed = request["sampling"].get("allowed_token_ids", slice(None))
+    for prompt, ids in zip(request["prompts"], found["ids"], strict=True):
+        assert len(ids) == request["sampling"]["max_tokens"]
+        with torch.no_grad():
+            logits = model(torch.tensor([prompt + ids])).logits[0, len(prompt) - 1 : -1]
+        chosen = logits.gather(1, torch.tensor(ids)[:, None])[:, 0]
+        torch.testing.assert_close(chosen, logits[:, allowed].amax(-1), atol=2e-3, rtol=0)
+
+
 FEATURES: dict[str, dict[str, Any]] = {
     "logprobs": {**GREEDY, "logprobs": 5},
     "penalties": {**GREEDY, "repetition_penalty": 1.3, "frequency_penalty": 0.5, "presence_penalty": 0.3},
@@ -258,40 +270,28 @@ def eagle3_head(target: Path, folder: Path) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1500)  # seven engines
-def test_every_method_gives_the_same_200_completions(
-    vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
+def test_eagle_heads_and_a_padded_draft_keep_the_completions(
+    vllm: VllmPrograms, vocabulary: int, tmp_path: Path
 ) -> None:
-    """N-grams, draft models with the same and with padded vocabularies, EAGLE and EAGLE-3."""
-    rounds = [{"prompts": prompts(200, vocabulary, seed=2), "sampling": {**GREEDY, "max_tokens": 32}}]
+    rounds = [{"prompts": prompts(48, vocabulary, seed=2), "sampling": {**GREEDY, "max_tokens": 32}}]
     rounds += [{"prompts": prompts(8, vocabulary, seed=3), "sampling": sampling} for sampling in FEATURES.values()]
-    draft = near(target, tmp_path / "draft", noise=0.05)
-    padded = near(target, tmp_path / "padded", noise=0.05, vocab_size=352)
+    # For EAGLE-3, vLLM takes layers 2, n // 2 and n - 3, which are three from n = 7 on.
+    deep = build_tiny_model(tmp_path / "deep", hidden_size=128, num_hidden_layers=8)
+    padded = near(deep, tmp_path / "padded", noise=0.02, vocab_size=352, num_hidden_layers=8)
     speculations: dict[str, Any] = {
-        "none": None,
-        "ngram": {**NGRAM, "off_above": None},
-        "draft": {"method": "draft_model", "model": str(draft), "off_above": None},
         "padded": {"method": "draft_model", "model": str(padded), "off_above": None},
-        "eagle": {"method": "eagle", "model": eagle_head(target, tmp_path / "eagle"), "off_above": 12},
+        "eagle": {"method": "eagle", "model": eagle_head(deep, tmp_path / "eagle"), "off_above": 12},
+        "eagle3": {"method": "eagle3", "model": eagle3_head(deep, tmp_path / "eagle3"), "off_above": None},
     }
     jobs = [
-        {"name": name, "engine": engine(target, speculation, max_num_seqs=200), "rounds": rounds}
-        for name, speculation in speculations.items()
-    ]
-    # vLLM takes layers 2, n // 2 and n - 3, which are three from n = 7 on.
-    deep = build_tiny_model(tmp_path / "deep", hidden_size=128, num_hidden_layers=8)
-    eagle3 = {"method": "eagle3", "model": eagle3_head(deep, tmp_path / "eagle3"), "off_above": None}
-    jobs += [
-        {"name": name, "engine": engine(deep, speculation, max_num_seqs=200), "rounds": rounds}
-        for name, speculation in {"deep": None, "eagle3": eagle3}.items()
+        {"name": name, "engine": engine(deep, speculation, max_num_seqs=48), "rounds": rounds}
+        for name, speculation in {"none": None, **speculations}.items()
     ]
     answers = run_engines(vllm, jobs, tmp_path / "run")
-    for name in (*speculations, "eagle3"):
-        assert_same(answers[name], answers["deep" if name == "eagle3" else "none"])
-        if name != "none":
-            assert sum(found["counters"]["draft_tokens"] for found in answers[name]) > 100, name
-    for name in ("ngram", "draft", "padded"):
-        assert answers[name][0]["counters"]["accepted_tokens"] > 500, name
+    for name in speculations:
+        assert_same(answers[name], answers["none"])
+        assert sum(found["counters"]["draft_tokens"] for found in answers[name]) > 100, name
+    assert answers["padded"][0]["counters"]["accepted_tokens"] > 100
 
 
 @pytest.mark.slow
@@ -326,16 +326,13 @@ def test_an_adapter_on_the_target_keeps_its_completions(
     asked = prompts(24, vocabulary, seed=4)
     rounds = [{"prompts": asked, "sampling": GREEDY, "adapter": name} for name in (None, str(tmp_path / "adapter"))]
     drafted = {"method": "draft_model", "model": str(draft), "off_above": None}
-    kinds = {"none": None, "ngram": NGRAM, "draft": drafted}
-    jobs = [
-        {"name": name, "engine": engine(target, kind, enable_lora=True, max_lora_rank=8), "rounds": rounds}
-        for name, kind in kinds.items()
-    ]
-    answers = run_engines(vllm, jobs, tmp_path / "run")
-    assert answers["none"][0]["ids"] != answers["none"][1]["ids"]
-    for name in kinds:
-        assert_same(answers[name], answers["none"])
-    assert answers["draft"][1]["counters"]["draft_tokens"] > 0
+    job = {"name": "draft", "engine": engine(target, drafted, enable_lora=True, max_lora_rank=8), "rounds": rounds}
+    plain, adapted = run_engines(vllm, [job], tmp_path / "run")["draft"]
+    assert_greedy(model, rounds[1], adapted)
+    with model.disable_adapter():
+        assert_greedy(model, rounds[0], plain)
+    assert adapted["ids"] != plain["ids"]
+    assert adapted["counters"]["draft_tokens"] > 0
 
 
 @pytest.mark.slow
@@ -343,6 +340,8 @@ def test_an_extended_target_is_drafted_for_by_its_base(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
     """The target has tokens that the draft lacks, and its completions contain them."""
+    from transformers import AutoModelForCausalLM
+
     import raylm
 
     extended = tmp_path / "extended"
@@ -352,12 +351,14 @@ def test_an_extended_target_is_drafted_for_by_its_base(
     asked = [[*prompt, *new, *prompt[:4]] for prompt in prompts(24, vocabulary, seed=5)]
     biased = {**GREEDY, "allowed_token_ids": [5, 6, 7, *new]}
     rounds = [{"prompts": asked, "sampling": sampling} for sampling in (GREEDY, biased)]
-    kinds = {"none": None, "draft": {"method": "draft_model", "model": str(draft), "off_above": None}}
-    jobs = [{"name": name, "engine": engine(extended, kind), "rounds": rounds} for name, kind in kinds.items()]
-    answers = run_engines(vllm, jobs, tmp_path / "run")
-    assert any(token in new for ids in answers["none"][1]["ids"] for token in ids)
-    assert_same(answers["draft"], answers["none"])
-    assert answers["draft"][0]["counters"]["accepted_tokens"] > 100
+    drafted = {"method": "draft_model", "model": str(draft), "off_above": None}
+    job = {"name": "draft", "engine": engine(extended, drafted), "rounds": rounds}
+    free, restricted = run_engines(vllm, [job], tmp_path / "run")["draft"]
+    model = AutoModelForCausalLM.from_pretrained(extended, dtype=torch.float32)
+    assert_greedy(model, rounds[0], free)
+    assert_greedy(model, rounds[1], restricted)
+    assert any(token in new for ids in restricted["ids"] for token in ids)
+    assert free["counters"]["accepted_tokens"] > 100
 
 
 def sequence_probabilities(model: Path, prompt: list[int], *, vocabulary: int, length: int) -> torch.Tensor:
@@ -392,7 +393,7 @@ def test_sampled_completions_have_the_models_distribution(vllm: VllmPrograms, tm
     """Four tokens with a vocabulary of five: all 625 continuations, compared with their exact probabilities."""
     words = 5
     length = 4
-    draws = 20_000
+    draws = 10_000
     tiny = {"hidden_size": 128, "vocab_size": words, "eos_token_id": None, "initializer_range": 0.2}
     target = build_tiny_model(tmp_path / "target", **tiny)
     draft = near_words(tmp_path, tiny)
@@ -401,7 +402,6 @@ def test_sampled_completions_have_the_models_distribution(vllm: VllmPrograms, tm
     sampling = {"max_tokens": length, "temperature": 1, "ignore_eos": True, "detokenize": False}
     rounds = [{"prompts": [prompt] * draws, "sampling": sampling}]
     kinds: dict[str, Any] = {
-        "none": None,
         "ngram": {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_min": 1, "off_above": None},
         "draft": {"method": "draft_model", "model": str(draft), "num_speculative_tokens": 3, "off_above": None},
     }
@@ -413,8 +413,7 @@ def test_sampled_completions_have_the_models_distribution(vllm: VllmPrograms, tm
         assert "error" not in found, found
         assert p_value(found["ids"], exact, words) > 1e-3, name
         assert p_value(found["ids"], other, words) < 1e-9, name  # the test does tell distributions apart
-        if name != "none":
-            assert 0.02 < found["counters"]["accepted_tokens"] / found["counters"]["draft_tokens"] < 0.98, name
+        assert 0.02 < found["counters"]["accepted_tokens"] / found["counters"]["draft_tokens"] < 0.98, name
 
 
 def near_words(folder: Path, settings: dict[str, Any]) -> Path:

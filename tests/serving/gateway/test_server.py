@@ -1,8 +1,8 @@
-"""Two models behind one gateway, as a client sees them: one server behind the Python proxy with a
-certificate, and one behind HAProxy. tests/serving/test_proxy.py has a gateway behind HAProxy without vLLM.
+"""Two models behind one gateway, as a client sees them, behind the Python proxy with a certificate.
+tests/serving/test_upgrades.py has a gateway behind HAProxy.
 
 The first model has a long context, so that an answer can be cut off while it is written. The second computes
-embeddings. test_ingress.py has the names that lead to a model, tests/serving/test_deploy.py two models that generate.
+embeddings. test_ingress.py has the names that lead to a model.
 """
 
 import json
@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPSConnection
+from http.client import HTTPSConnection
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -44,13 +44,12 @@ MESSAGES: list[Any] = [{"role": "user", "content": "hello"}]
 
 @dataclass
 class Running:
-    """The server's URL, its proxy, and the folders of the two models."""
+    """The server's URL, and the folders of the two models."""
 
     url: str
-    proxy: str
     long: Path
     embed: Path
-    trust: Any
+    trust: ssl.SSLContext
     """What httpx takes as `verify`: trust in the server's certificate."""
 
     def get(self, path: str, method: str = "GET", key: str | None = KEY, **options: Any) -> httpx.Response:
@@ -66,18 +65,16 @@ class Running:
         return read_metrics(self.get(f"/metrics?model={model}").text)
 
 
-@pytest.fixture(scope="module", params=["python", "haproxy"])
-def server(
-    request: pytest.FixtureRequest, ray_cluster: Any, served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Running]:
+@pytest.fixture(scope="module")
+def server(ray_cluster: Any, served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     folder = tmp_path_factory.mktemp("gateway")
     (folder / "keys.yaml").write_text(
-        f"- {{name: main, key: {KEY}}}\n"
-        f"- {{name: counted-{request.param}, key: {COUNTED_KEY}, requests_per_minute: 1}}\n"
+        f"- {{name: main, key: {KEY}}}\n- {{name: counted, key: {COUNTED_KEY}, requests_per_minute: 1}}\n"
     )
     long = build_tiny_model(
         folder / "long", hidden_size=128, num_hidden_layers=1, max_position_embeddings=32768, initializer_range=0.2
     )
+    certificate, key = self_signed(folder)
     config = {
         "models": [
             {"model": str(long), "name": "org/long", "aliases": ["small", "gpt-4o"]},
@@ -87,16 +84,13 @@ def server(
         "dtype": "float32",
         "api_key_file": str(folder / "keys.yaml"),
         "port": free_port(),
-        "proxy": request.param,
+        "tls_cert_file": str(certificate),
+        "tls_key_file": str(key),
     }
-    trust: Any = False
-    if request.param == "python":
-        certificate, key = self_signed(folder)
-        config |= {"tls_cert_file": str(certificate), "tls_key_file": str(key)}
-        trust = ssl.create_default_context(cafile=certificate)
+    trust = ssl.create_default_context(cafile=certificate)
     with run_server(load_config(ServeConfig, config)) as endpoint:
-        assert endpoint.proxy == request.param
-        yield Running(endpoint.url, request.param, long, served_model_dir, trust)
+        assert endpoint.proxy == "python"
+        yield Running(endpoint.url, long, served_model_dir, trust)
     assert ray_cluster.is_initialized()
     assert not engine_processes()
 
@@ -121,8 +115,6 @@ def test_every_model_is_listed_with_its_own_cards(server: Running) -> None:
 
 
 def test_with_a_certificate_only_https_works(server: Running) -> None:
-    if server.proxy == "haproxy":
-        pytest.skip("Ray's HAProxy has no TLS")
     assert server.url.startswith("https://127.0.0.1:")
     for url in (server.url, server.url.replace("https", "http")):  # the certificate is nobody's
         with pytest.raises(httpx.HTTPError):
@@ -238,7 +230,7 @@ def test_ray_exports_requests_and_tokens_by_key(server: Running) -> None:
         assert server.get("/v1/completions", "POST", key=COUNTED_KEY, json=body).status_code == status
 
     def exported() -> dict[tuple[str, ...], float]:
-        mine = [sample for sample in exported_metrics() if sample.labels.get("key") == f"counted-{server.proxy}"]
+        mine = [sample for sample in exported_metrics() if sample.labels.get("key") == "counted"]
         names = ("status", "model", "kind")
         return {(s.name, *(s.labels[name] for name in names if name in s.labels)): s.value for s in mine}
 
@@ -265,11 +257,7 @@ def test_a_client_that_leaves_ends_its_request_in_the_engine(server: Running, st
 
     body = {"model": "small", "prompt": PROMPT, "max_tokens": 30000, "ignore_eos": True, "stream": stream}
     url = httpx.URL(server.url)
-    if url.scheme == "https":
-        connection: HTTPConnection = HTTPSConnection(url.host, url.port, context=server.trust)
-    else:
-        connection = HTTPConnection(url.host, url.port)
-    with closing(connection):
+    with closing(HTTPSConnection(url.host, url.port, context=server.trust)) as connection:
         headers = {"authorization": f"Bearer {KEY}", "content-type": "application/json"}
         connection.request("POST", "/v1/completions", json.dumps(body), headers)
         wait_until(lambda: running() == 1, "the request runs")
@@ -314,7 +302,7 @@ def embedding(folder: Path, text: str) -> list[float]:
 def test_embeddings_are_those_of_the_model_and_charged(server: Running, tokenizer: Any) -> None:
     texts = ["hello world", "who are you?", "the answer is yes. " * 4]
     tokens = sum(len(tokenizer(text)["input_ids"]) for text in texts)
-    request_id = f"embeds-{server.proxy}"
+    request_id = "embeds"
     create = server.client().embeddings.create
     response = create(model="embed", input=texts, extra_headers={"x-request-id": request_id})
     for item, text in zip(response.data, texts, strict=True):

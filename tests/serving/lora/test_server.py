@@ -11,25 +11,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
-from transformers import AutoTokenizer
 
 from raylm.cli.chat import chat_in_terminal
-from raylm.config.generate import GenerateConfig
 from raylm.data.templates.traits import digest_text
 from raylm.errors import ServingError
-from raylm.inference.generate import run_generation
 from raylm.models.export.input_profile import PROFILE_FILE, InputProfile
 from raylm.weights.merge import run_merge
-from tests.ports import free_port
 from tests.serving.admission_support import logged
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
-from tests.serving.servers import KEY, PLAIN, Running, replica_process, server_process
+from tests.serving.servers import KEY, PLAIN, Running, replica_process
 from tests.tiny import build_tiny_model, set_default_sampling
 from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
@@ -316,49 +311,3 @@ def test_the_access_log_names_adapters(server: Running) -> None:
         assert answer.status_code == 200
         line = logged(server, request_id)
         assert (line["model"], line["prompt_tokens"], line["completion_tokens"]) == (named, len(COMMON), 2)
-
-
-# ---- on Ray: object storage, offline generation
-
-
-@pytest.mark.slow
-def test_a_bucket_of_adapters_behind_the_python_proxy(
-    base: Path, made: Path, expected: Callable[..., Answer], tmp_path: Path, bucket: Any
-) -> None:
-    def upload(source: str, name: str) -> None:
-        for file in ("adapter_config.json", "adapter_model.safetensors"):
-            bucket.upload_file(str(made / source / file), f"adapters/{name}/{file}")
-
-    upload("one", "one")
-    upload("two", "two")
-    options = (f"port={free_port()}", f"model={base}", "adapters=s3://data/adapters", "proxy=python")
-    with server_process(settings_of(tmp_path, *options), tmp_path / "log") as server:
-        assert agree(ask(server, "one")[0], expected("one"))
-        assert agree(ask(server, "two")[0], expected("two"))
-        upload("three", "one")
-        time.sleep(5.1)  # the rule: replicas check a bucket every five seconds
-        assert agree(ask(server, "one")[0], expected("three"))
-
-
-@pytest.mark.slow
-def test_batch_inference_uses_an_adapter(base: Path, made: Path, tmp_path: Path, ray_cluster: Any) -> None:
-
-    tokenizer = AutoTokenizer.from_pretrained(base)
-    ends = {tokenizer.eos_token_id, tokenizer.pad_token_id}  # the second is the model's
-    questions = ("why", "the answer")
-    answers: dict[str | None, list[str]] = {}
-    for name in (None, "one"):
-        out = tmp_path / f"{name}.jsonl"
-        adapter = {"adapter": str(made / name)} if name else {}
-        settings: dict[str, Any] = {"model": str(base), "prompts": questions, "output": str(out), "max_tokens": 12}
-        run_generation(GenerateConfig.model_validate({**settings, "dtype": "float32", **adapter}))
-        rows = [json.loads(line) for line in out.read_text().splitlines()]
-        answers[name] = [row["completion"].replace("\ufffd", "") for row in rows]
-        model = merged_model(base, made / name if name else None)
-        for question, answer in zip(questions, answers[name], strict=True):
-            messages = [{"role": "user", "content": question}]
-            prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
-            wanted = list(takewhile(lambda token: token not in ends, greedy(model, prompt, 12)[0]))
-            assert answer == tokenizer.decode(wanted).replace("\ufffd", "")
-    assert "333" in answers[None][0]
-    assert not set(answers[None]) & set(answers["one"])

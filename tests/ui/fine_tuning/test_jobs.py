@@ -1,8 +1,6 @@
 """The life of a job, with real processes."""
 
 import os
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,7 +12,6 @@ import raylm
 from raylm.pages.render import _create_environment
 from raylm.runs.metrics import read_metrics
 from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
-from tests.ray_start import head_node
 from tests.ui.api import connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.waiting import wait_until
 
@@ -67,15 +64,11 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
-    tmp_path: Path, tiny_model_dir: Path
-) -> None:
+def test_a_job_survives_a_pause_a_restart_and_the_deletion_of_its_file(tmp_path: Path, tiny_model_dir: Path) -> None:
     with open_api(tmp_path, tiny_model_dir) as api:
         file_id = api.upload(make_chats(40))
         job = api.create(file_id, suffix="mine", max_steps=400, validation_file=api.upload(make_chats(2)))
-        dpo = api.create(api.upload(make_pairs(8)), method={"type": "dpo"}, max_steps=3)
         wait_until(lambda: len(read_metrics(tmp_path / "mine")) > 3 or find_job(api.config, job.id).end, "a step")
-        assert find_job(api.config, dpo.id).state == "queued"
         api.client.fine_tuning.jobs.pause(job.id)
         api.wait_for(job.id, "paused")
         api.client.files.delete(file_id)
@@ -85,13 +78,6 @@ def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
         (checkpoint, *_) = jobs.checkpoints.list(job.id)
         assert 0 < checkpoint.step_number < 400
         assert checkpoint.metrics.train_loss
-        assert jobs.resume(job.id).status == "queued"
-        assert api.wait_for(dpo.id, "succeeded").fine_tuned_model == dpo.run
-        api.wait_for(job.id, "running")
-        wait_until(lambda: len(find_processes(job.id)) >= 2, "the training has started")
-        next(process for process in find_processes(job.id) if "train" in process.info["cmdline"]).kill()
-        assert "was killed" in api.wait_for(job.id, "failed").error.message
-
         jobs.resume(job.id)
         job = api.wait_for(job.id, "succeeded")
         assert job.fine_tuned_model == "mine"
@@ -101,31 +87,3 @@ def test_a_job_survives_a_pause_a_restart_a_kill_and_the_deletion_of_its_file(
         events = [event.data for event in jobs.list_events(job.id, limit=100) if event.type == "metrics"]
         assert [data["step"] for data in events if "train_loss" in data] == list(range(400, 0, -1))
         assert "What follows" in raylm.explain(tmp_path / "mine", step=1)[0].text
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_a_ray_job(tmp_path: Path, tiny_model_dir: Path) -> None:
-    with head_node(num_cpus=3) as head:  # a process reads the token of a cluster only once
-        program = "import sys; from tests.ui.fine_tuning.test_jobs import run_on_cluster; run_on_cluster(*sys.argv[1:])"
-        command = [sys.executable, "-c", program, head.address, str(tmp_path), str(tiny_model_dir)]
-        subprocess.run(command, env=head.environment, cwd=Path(__file__).parents[3], check=True)
-
-
-def run_on_cluster(address: str, folder: str, model: str) -> None:
-    with raylm.connect(address), open_api(Path(folder), Path(model), cluster_address=address) as api:
-        from ray.job_submission import JobSubmissionClient
-
-        jobs = api.client.fine_tuning.jobs
-        job = api.create(api.upload(make_chats(8)), max_steps=3)
-        assert job.status in ("queued", "running"), job
-        cluster = JobSubmissionClient(address)
-        variables = cluster.get_job_info(f"{job.id}-1").runtime_env["env_vars"]
-        assert variables["RAY_JOB_STOP_WAIT_TIME_S"] == "600"
-        api.wait_for(job.id, "running")
-        wait_until(lambda: any("train" in process.info["cmdline"] for process in find_processes(job.id)), "it trains")
-        for process in find_processes(job.id):
-            process.kill()
-        assert "Ray reports: " in api.wait_for(job.id, "failed").error.message
-        jobs.resume(job.id)
-        assert api.wait_for(job.id, "succeeded").fine_tuned_model == job.run

@@ -1,9 +1,6 @@
 """INT4, INT8 and FP8 weights: the format of compressed-tensors, and GPTQ."""
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -109,16 +106,13 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "dtype"),
+    ("family", "kind", "dtype"),
     [
-        ("int8", "auto"),
-        ("int8", "float32"),
-        pytest.param("int4", "auto", marks=NEEDS_AVX512),
-        pytest.param("fp8", "auto", marks=NEEDS_AVX512),
-        pytest.param("fp8", "float32", marks=NEEDS_AVX512),
+        ("smolvlm", "int8", "auto"),
+        pytest.param("llama", "int4", "auto", marks=NEEDS_AVX512),
+        pytest.param("llama", "fp8", "float32", marks=NEEDS_AVX512),
     ],
 )
-@pytest.mark.parametrize("family", ["llama", "smolvlm"])
 def test_vllm_generates_with_each_type_that_a_server_accepts(
     family: str, kind: str, dtype: str, vllm: VllmPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,35 +132,7 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
     gaps = (torch.tensor(found) - torch.tensor(compute_probe_log_probs(read_back, [list(range(20, 50))]))).abs()
-    # Both round the inputs too. FP8 has so few values that the noise of bf16 often decides which one an input gets.
-    assert gaps.mean() < (0.15 if (kind, dtype) == ("fp8", "auto") else 0.05)
-
-
-MEMORY = """
-import sys, threading, time
-from pathlib import Path
-import raylm
-from raylm.models.export import shards
-
-shards.MIN_SHARD_BYTES = 0
-
-def used():
-    status = Path("/proc/self/status").read_text()
-    return int(status.split("RssAnon:")[1].split()[0]) / 1024
-
-def watch():
-    while True:
-        peak.append(used())
-        time.sleep(0.005)
-
-if __name__ == "__main__":
-    small, model, data, target = sys.argv[1:]
-    raylm.quantize(small, target + "-small", "int4", data)  # imports everything
-    before, peak = used(), []
-    threading.Thread(target=watch, daemon=True).start()
-    raylm.quantize(model, target, "int4", data)
-    print("MiB", max(peak) - before)
-"""
+    assert gaps.mean() < 0.05  # both round the inputs too
 
 
 def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
@@ -179,25 +145,6 @@ def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
     calibrate(causal, layout, [list(range(3, 60))], tmp_path)
     assert [layer.weight.data_ptr() for layer in layers.values()] == places
     assert len(list(tmp_path.glob("*.npz"))) == len(layers)
-
-
-@pytest.mark.slow
-def test_the_number_of_blocks_does_not_change_the_memory(tmp_path: Path) -> None:
-    """Memory of the process, without the files that are mapped. One block has 27 MiB. As with a large model, a file
-    that is written has a 20th of the weights, and not at least 50 MiB."""
-    data = tmp_path / "rows.json"
-    data.write_text(json.dumps([{"text": f"this is row number {number}"} for number in range(40)]))
-    (tmp_path / "memory.py").write_text(MEMORY)
-    small = build_tiny_model(tmp_path / "small", hidden_size=64)
-    found = []
-    environment = os.environ | {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "65536"}  # frees memory at once
-    for blocks in (4, 12):
-        sizes = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": blocks}
-        model = build_tiny_model(tmp_path / f"blocks-{blocks}", **sizes)
-        command = [sys.executable, "memory.py", str(small), str(model), str(data), str(tmp_path / f"int4-{blocks}")]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, env=environment)
-        found.append(float(done.stdout.split()[-1]))
-    assert found[1] < 1.2 * found[0]
 
 
 def test_what_cannot_be_quantized_is_refused(

@@ -1,0 +1,99 @@
+"""Online training, serving and misconfigured nodes, on one cluster whose head node has no CPUs."""
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from raylm.runs.metrics import read_metrics
+from tests.cluster.conftest import Hosts
+from tests.cluster.support import NO_DASHBOARD, share_inputs, train_command
+from tests.tiny import build_tiny_model
+
+pytestmark = pytest.mark.slow
+
+ASK = """
+import json, urllib.request as web
+body = json.dumps({"model": "m", "prompt": "hello", "max_tokens": 4}).encode()
+request = web.Request("http://10.77.0.1:8000/v1/completions", body, {"Content-Type": "application/json"})
+print(web.urlopen(request, timeout=120).read().decode())
+"""
+REWARDS = """
+def vowels(completions):
+    return [sum(map(text.count, "aeiou")) / (1 + len(text)) for text in completions]
+"""
+
+
+@pytest.fixture(scope="module")
+def three(hosts: Callable[..., Hosts], tmp_path_factory: pytest.TempPathFactory) -> Hosts:
+    """Commands run on h1. Workers and replicas fit only on h2 and h3."""
+    cluster = hosts(3)
+    share_inputs(cluster, build_tiny_model(tmp_path_factory.mktemp("hosts") / "model", hidden_size=128))
+    cluster.start_ray(0, 3, 3, options=f"{NO_DASHBOARD} --labels=role=head")
+    return cluster
+
+
+def test_a_worker_trains_with_an_engine_on_another_host(three: Hosts) -> None:
+    """The engine reserves no CPU and runs on h1. The worker cannot."""
+    (three.shared / "rewards.py").write_text(REWARDS)
+    rows = [{"prompt": f"who are you {number}?"} for number in range(6)]
+    (three.shared / "prompts.json").write_text(json.dumps(rows))
+    config = {
+        "model": {"path": "/mnt/model"},
+        "data": {"train": "/mnt/prompts.json", "max_seq_len": 128},
+        "objective": {"name": "grpo"},
+        "rollout": {
+            "rewards": "/mnt/rewards.py:vowels",
+            "num_generations": 4,
+            "max_tokens": 8,
+            "label_selector": {"role": "head"},
+        },
+        "run": {"dir": "/mnt/run"},
+        "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
+        "cluster": {"num_workers": 1, "cpus_per_worker": 2},
+    }
+    (three.shared / "grpo.yaml").write_text(json.dumps(config))
+    code, output = three.run("h1", "raylm", "train", "/mnt/grpo.yaml", timeout_s=900)
+    assert code == 0, output
+    run = three.shared / "run"
+    assert {path.stem for path in (run / "hosts").iterdir()} & {"h2", "h3"}
+    assert [line["step"] for line in read_metrics(run) if "train/reward" in line] == [1, 2, 3]
+    assert (run / "export" / "model.safetensors").is_file()
+
+
+def run_refused(three: Hosts, *command: str) -> str:
+    """Runs a command that must fail without a traceback, and returns its output."""
+    code, output = three.run("h1", *command)
+    assert code != 0, output
+    assert "Traceback" not in output, output
+    return output
+
+
+def test_a_run_directory_that_is_not_shared_is_refused(three: Hosts) -> None:
+    """h2 lacks the folder, and h3 has an unrelated run at the same path."""
+    assert three.run("h3", "sh", "-c", "mkdir /root/old && touch /root/old/.raylm-run")[0] == 0
+    output = run_refused(three, *train_command("/root/old"))
+    assert "run.dir: /root/old is not the same folder on h2, h3, or is read-only" in output
+
+
+def test_the_cluster_check_finds_an_unshared_folder_and_a_blocked_route(three: Hosts) -> None:
+    assert three.run("h3", "ip", "route", "add", "blackhole", "10.77.0.2/32")[0] == 0
+    try:
+        output = run_refused(three, "python", "-m", "cluster.check", "run.dir=/root/runs")
+    finally:
+        three.run("h3", "ip", "route", "del", "blackhole", "10.77.0.2/32")
+    assert "fault: h2: run.dir is not the folder that the driver has" in output
+    assert "fault: h3 cannot reach the others over eth0: " in output
+
+
+def test_a_replica_on_another_host_responds(three: Hosts) -> None:
+    """Leaves Ray Serve running, so it comes last."""
+    options = ["name=m", "host=0.0.0.0", "kv_cache_gib=0.1"]
+    code, output = three.run("h1", "raylm", "deploy", "/mnt/model", *options, timeout_s=900)
+    assert code == 0, output
+    code, output = three.run("h1", "python", "-c", ASK)
+    assert code == 0, output
+    assert json.loads(output)["usage"]["completion_tokens"] == 4
+    for host in ("h1", "h2", "h3"):  # HAProxy's admin socket is inside
+        modes = three.run(host, "sh", "-c", "stat -c %a /tmp/raylm-serve-*")[1]
+        assert set(modes.split()) == {"700"}

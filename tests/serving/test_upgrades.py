@@ -1,0 +1,222 @@
+"""Upgrades with real engines, and two applications that share Ray Serve.
+
+HAProxy reaches the `support` application's replica directly, and the `tools` application's through a gateway.
+"""
+
+import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from safetensors.torch import save_file
+
+import raylm
+from raylm.cli import main
+from raylm.errors import ServingError
+from raylm.serving.client import connect_to_server
+from raylm.serving.deploy import Deployment, delete_deployment, list_deployments
+from raylm.serving.proxy import find_proxy
+from raylm.serving.status import list_applications
+from tests.conftest import engine_processes
+from tests.ports import free_port
+from tests.serving.servers import PLAIN, exported_metrics
+from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+REQUEST = {"prompt": [5, 6, 7, 8, 9], "max_tokens": 48, "temperature": 0, "ignore_eos": True}
+
+
+@dataclass(frozen=True)
+class App:
+    """An application with its own API key. By default, its model has the application's name."""
+
+    name: str
+    port: int
+    prefix: str
+    key_file: Path
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}{self.prefix}"
+
+    @property
+    def key(self) -> str:
+        return self.key_file.read_text()
+
+    def deploy(self, model: Path, **settings: Any) -> Deployment:
+        address = {"app_name": self.name, "port": self.port, "route_prefix": self.prefix, "proxy": "haproxy"}
+        served = {"model": str(model), "name": self.name, "kv_cache_gib": 0.1, "api_key_file": str(self.key_file)}
+        return raylm.deploy({**address, **served, **settings})
+
+    def get(self, route: str) -> httpx.Response:
+        return httpx.get(self.url + route, headers={"authorization": f"Bearer {self.key}"}, timeout=60, **PLAIN)
+
+    def complete(self, *, key: str | None = None, **fields: Any) -> httpx.Response:
+        headers = {"authorization": f"Bearer {key or self.key}"}
+        body = {**REQUEST, "model": self.name, **fields}
+        return httpx.post(f"{self.url}/v1/completions", json=body, headers=headers, timeout=300, **PLAIN)
+
+    def generate_text(self, **fields: Any) -> str:
+        response = self.complete(**fields)
+        assert response.status_code == 200, response.text
+        return str(response.json()["choices"][0]["text"])
+
+
+@contextmanager
+def check_responds_throughout(app: App, *, pause_s: float) -> Iterator[None]:
+    """Sends streaming and plain requests during the block, each kind on a kept-alive connection. None may fail."""
+    has_ended = threading.Event()
+
+    def send_requests(stream: bool) -> None:
+        body = {**REQUEST, "model": app.name, "stream": stream}
+        with httpx.Client(headers={"authorization": f"Bearer {app.key}"}, timeout=60, **PLAIN) as client:
+            while not has_ended.is_set():
+                response = client.post(f"{app.url}/v1/completions", json=body)
+                assert response.status_code == 200, response.text
+                assert not stream or "data: [DONE]" in response.text
+                has_ended.wait(pause_s)
+
+    with ThreadPoolExecutor(2) as executor:
+        clients = [executor.submit(send_requests, stream) for stream in (False, True)]
+        try:
+            yield
+        finally:
+            has_ended.set()
+    for client in clients:
+        client.result()
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Two models with different completions, and one with a file without weights."""
+    folder = tmp_path_factory.mktemp("versions")
+    built = {
+        name: build_tiny_model(folder / name, hidden_size=128, initializer_range=spread)
+        for name, spread in (("one", 0.1), ("two", 0.3), ("broken", 0.1))
+    }
+    save_file({}, built["broken"] / "model.safetensors")
+    return built
+
+
+@pytest.fixture(scope="module")
+def support(ray_cluster: Any, models: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
+    app = App("support", free_port(), "/teams", tmp_path_factory.mktemp("support") / "key")
+    app.key_file.write_text("key-of-support")
+    try:
+        deployed = app.deploy(models["one"])
+        assert (deployed.url, deployed.models, deployed.replicas) == (app.url, [["support"]], {"engine": 1})
+        yield app
+    finally:
+        for name in list_applications():
+            delete_deployment(app_name=name)
+    assert find_proxy() is None
+
+
+@pytest.fixture(scope="module")
+def tools(support: App, models: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> App:
+    app = App("tools", support.port, "/teams/tools", tmp_path_factory.mktemp("tools") / "key")
+    app.key_file.write_text("key-of-tools")
+    with check_responds_throughout(support, pause_s=3):
+        assert app.deploy(models["one"], gateway="always").url == app.url
+    return app
+
+
+def test_an_upgrade_under_load_loses_no_request(support: App, models: dict[str, Path]) -> None:
+    before = support.generate_text()
+    with check_responds_throughout(support, pause_s=0.1):
+        support.deploy(models["two"])
+        assert support.generate_text() != before
+
+
+def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App, models: dict[str, Path]) -> None:
+    before = support.generate_text()
+    with (
+        check_responds_throughout(support, pause_s=1),
+        pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"),
+    ):
+        support.deploy(models["broken"])
+    assert support.generate_text() == before
+    assert [each.status for each in list_deployments(app_name="support")] == ["RUNNING"]
+
+
+def test_an_upgrade_cannot_add_a_gateway(support: App, models: dict[str, Path]) -> None:
+    with pytest.raises(ServingError, match="cannot change that in place"):
+        support.deploy(models["two"], gateway="always")
+
+
+def test_each_application_has_its_routes_below_its_prefix(support: App, tools: App) -> None:
+    for app in (support, tools):
+        assert httpx.get(f"{app.url}/health", timeout=60, **PLAIN).status_code == 200
+        page = httpx.get(app.url, follow_redirects=True, timeout=60, **PLAIN)
+        assert (page.url.path, "API key" in page.text) == (f"{app.prefix}/", True)
+        for route in ("/v1/models", "/metrics", "/docs", f"{app.prefix}/health", "//health"):
+            assert httpx.get(app.url + route, timeout=60, **PLAIN).status_code == 401, route
+        assert "vllm:" in app.get("/metrics").text
+        assert f"'{app.prefix}/openapi.json'" in app.get("/docs").text
+        with connect_to_server(app.url, app.key, app.name)[0] as client:
+            messages: list[Any] = [{"role": "user", "content": "a"}]
+            assert client.chat.completions.create(model=app.name, messages=messages, max_tokens=2).choices
+    with pytest.raises(ServingError, match="Check the route prefix"):
+        connect_to_server(f"http://127.0.0.1:{tools.port}", tools.key, None)
+
+
+def test_each_application_has_its_own_keys_models_and_metrics(support: App, tools: App) -> None:
+    def list_counted_applications() -> set[str]:
+        samples = [sample for sample in exported_metrics() if sample.name == "ray_raylm_tokens_total"]
+        return {sample.labels["application"] for sample in samples}
+
+    for app, other in ((support, tools), (tools, support)):
+        assert app.complete().status_code == 200
+        assert app.complete(key=other.key).status_code == 401
+        assert app.complete(model=other.name).status_code == 404
+    wait_until(lambda: {"support", "tools"} <= list_counted_applications(), "both are counted", interval_s=1)
+
+
+def test_a_gateway_gets_a_new_key_without_restarting_an_engine(tools: App, models: dict[str, Path]) -> None:
+    engines = engine_processes()
+    old_key = tools.key
+    tools.key_file.write_text("new-key")
+    tools.deploy(models["one"], gateway="always")
+    assert [tools.complete(key=key).status_code for key in (old_key, "new-key")] == [401, 200]
+    assert engine_processes() == engines
+
+
+# The last two tests scale `tools` to zero, and then delete that application.
+
+
+def test_an_idle_model_scales_to_zero_and_back(tools: App, models: dict[str, Path]) -> None:
+    def count_replicas() -> int:
+        return list_deployments(app_name="tools")[0].replicas["engine-tools"]
+
+    before = tools.generate_text()
+    tools.deploy(models["one"], gateway="always", num_replicas=[0, 1], downscale_delay_s=2)
+    wait_until(lambda: len(engine_processes()) == 1, "only the other application has an engine", interval_s=0.5)
+    assert tools.get("/health").status_code == 200
+    assert [card["id"] for card in tools.get("/v1/models").json()["data"]] == ["tools"]
+    assert count_replicas() == 0
+    assert tools.generate_text() == before
+
+
+def test_one_application_is_deleted_while_the_other_serves(
+    support: App, tools: App, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def run_deploy(*words: str) -> Any:
+        capsys.readouterr()
+        assert main(["deploy", "--json", *words]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    assert [each["app_name"] for each in run_deploy("--status")["applications"]] == ["support", "tools"]
+    with check_responds_throughout(support, pause_s=1):
+        deleted = run_deploy("--delete", "app_name=tools")
+        assert (deleted["deleted"], deleted["url"]) == ("tools", tools.url)
+        wait_until(lambda: len(engine_processes()) == 1, "only one engine runs")
+    assert list(list_applications()) == ["support"]
+    assert support.complete().status_code == 200
