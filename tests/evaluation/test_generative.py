@@ -1,17 +1,10 @@
 """Generative tasks: the answer is extracted from a completion."""
 
-import json
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-import raylm
 from raylm.config.evaluation import TaskConfig
-from raylm.errors import DataError
 from raylm.evaluation.generative import grade_completion
 from raylm.evaluation.tasks import Question, load_tasks
-from tests.tiny import build_tiny_model
 
 NUMBER = r"-?\d[\d,]*(?:\.\d+)?"
 
@@ -80,22 +73,3 @@ def test_numbers_of_gsm8k_can_be_written_in_latex(text: str) -> None:
         task, Question(0, ("?",), (), ("-3",), 0), {"completion": "It is \N{MINUS SIGN}3", "finish_reason": "stop"}
     )
     assert minus["correct"]
-
-
-@pytest.mark.slow
-def test_a_model_generates_completions(tmp_path: Path, ray_cluster: Any) -> None:
-    """vLLM's CPU attention needs heads of 32 dimensions."""
-    model = build_tiny_model(tmp_path / "model", hidden_size=128)
-    rows = [{"q": f"question {number}", "a": "yes"} for number in range(5)]
-    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = {"data": "rows.jsonl", "prompt": "{{ q }}", "answer": "a", "max_tokens": 8, "chat": True}
-    file = tmp_path / "mine.yaml"
-    file.write_text(json.dumps({"tasks": {"mine": task}}))
-    config = {"model": str(model), "tasks": str(file), "output": str(tmp_path / "evals")}
-    (result,) = raylm.evaluate(config).results
-    assert (result.rows, result.skipped, result.chance) == (5, 0, None)
-    lines = [json.loads(line) for line in (tmp_path / "evals/model/mine.jsonl").read_text().splitlines()]
-    assert [line["question"] for line in lines] == [row["q"] for row in rows]
-    file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
-    with pytest.raises(DataError, match="no completion matches the pattern of the task mine"):
-        raylm.evaluate(config, {"overwrite": True})

@@ -104,14 +104,13 @@ def test_the_loss_of_a_dataset_is_that_of_training(tiny_model_dir: Path, tmp_pat
     settings = ("data.eval=e.json", "training.max_steps=1", "training.eval_on_start=true")
     config = make_config(tiny_model_dir, tmp_path / "run", *settings)
     trained, *_ = run_in_process(config, Rows(), evaluation=lambda: [rows.batch(range(200))])
-    for num_replicas in (1, 2):
-        result = raylm.evaluate(
-            {"model": str(tiny_model_dir), "data": str(data), "num_replicas": num_replicas},
-            {"output": str(tmp_path / str(num_replicas)), "precision": "fp32"},
-        )
-        nll, perplexity = (one.scores["tiny-llama"].value for one in result.results)
-        assert nll == pytest.approx(trained["eval/loss"], rel=1e-6)
-        assert perplexity == pytest.approx(trained["eval/perplexity"], rel=1e-6)
+    result = raylm.evaluate(
+        {"model": str(tiny_model_dir), "data": str(data), "num_replicas": 2},
+        {"output": str(tmp_path / "evals"), "precision": "fp32"},
+    )
+    nll, perplexity = (one.scores["tiny-llama"].value for one in result.results)
+    assert nll == pytest.approx(trained["eval/loss"], rel=1e-6)
+    assert perplexity == pytest.approx(trained["eval/perplexity"], rel=1e-6)
 
 
 def test_the_system_text_belongs_to_the_rows_without_one(tiny_model_dir: Path, tmp_path: Path) -> None:

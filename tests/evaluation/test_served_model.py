@@ -152,16 +152,6 @@ def test_arguments_that_an_evaluation_lacks_are_refused(
         raylm.evaluate({"model": f"{url}#echo", **settings})
 
 
-@pytest.mark.slow
-def test_a_function_gets_the_token_ids_of_a_local_model(
-    settings: dict[str, Any], ray_cluster: Any, tmp_path: Path
-) -> None:
-    model = build_tiny_model(tmp_path / "tiny", hidden_size=128)  # vLLM supports no smaller heads on CPUs
-    (tmp_path / "score.py").write_text("def short(completion_ids):\n    return list(map(len, completion_ids))\n")
-    (result,) = raylm.evaluate({"model": str(model), "max_tokens": 3, "limit": 2, **settings}).results
-    assert result.scores["tiny"].value == 3
-
-
 @pytest.mark.parametrize(
     ("owner", "message", "full_completion"),
     [

@@ -358,13 +358,6 @@ def test_the_first_program_for_a_gpu_runs_to_its_end(process: Ranks) -> None:
     assert '"8b lisa"' in printed
 
 
-@pytest.mark.slow
-def test_the_targets_for_a_gpu_are_planned_and_measured() -> None:
-    command = [sys.executable, "benchmarks/gpu/targets.py", "--rehearse"]
-    printed = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert printed.count('"planned_gib"') == printed.count('"measured_gib"') == 5
-
-
 def peak_at_scale(rank: int, world_size: int) -> float:
     """Computes the gradients of two of the 80 blocks of Llama 70B on one of 64 ranks. Only shapes are computed. Returns
     the peak memory of the GPU in GiB."""

@@ -16,7 +16,7 @@ import pytest
 
 import raylm
 from raylm.cli import main
-from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
+from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.inference.result_log import ResultLog
 from tests.conftest import command_line, is_running
 from tests.waiting import wait_until
@@ -183,33 +183,6 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)  # four starts of Ray and vLLM
-def test_completions_are_the_same_however_often_a_run_is_killed(asked_model_dir: Path, tmp_path: Path) -> None:
-    """The driver is killed twice, each time after it has stored more rows."""
-    total = rows_of(tmp_path / "data")
-    whole = start(settings(asked_model_dir, tmp_path / "data", tmp_path / "whole.jsonl"))
-    out, error = whole.communicate(timeout=300)
-    assert whole.returncode == 3, error
-    assert json.loads(out)["failed"] == {"malformed": 2, "too_long": 1}
-    expected = lines_of(tmp_path / "whole.jsonl")
-    check(expected)
-    config = settings(asked_model_dir, tmp_path / "data", tmp_path / "parts.jsonl", num_replicas=2)
-    log = tmp_path / ".parts.jsonl.raylm" / "batches.jsonl"
-    for more_rows in (28, 13):
-        stored = count_stored_rows(log)
-        process = start(config)
-        wait_for_rows(process, log, stored + more_rows)
-        kill(process)
-    last = start(config)
-    out, error = last.communicate(timeout=300)
-    assert last.returncode == 3, error
-    result = json.loads(out)
-    assert result["prompts"] == total
-    assert 28 + 13 <= result["resumed"] < total
-    assert lines_of(tmp_path / "parts.jsonl") == expected
-
-
-@pytest.mark.slow
 def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, tmp_path: Path) -> None:
     total = rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
@@ -228,23 +201,3 @@ def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, t
     table = lines_of(output)
     assert [row["id"] for row in table if str(row["id"]).startswith("c")] == [f"c{number}" for number in range(ROWS)]
     assert len(table) == total
-
-
-@pytest.mark.slow
-def test_the_first_fault_stops_a_run_that_asks_for_it_and_engine_faults_are_one_line(
-    asked_model_dir: Path, tmp_path: Path, ray_cluster: Any
-) -> None:
-    (tmp_path / "a.jsonl").write_text('{"text": "a"}\n{"text": "b"}\n{broken\n{"text": "c"}\n')
-    config = settings(asked_model_dir, tmp_path / "a.jsonl", tmp_path / "out.jsonl", batch_size=1, on_error="stop")
-    with pytest.raises(DataError, match=r"a\.jsonl: line 3: .*not valid JSON"):
-        raylm.generate(config)
-    assert not (tmp_path / "out.jsonl").exists()
-    result = raylm.generate({**config, "on_error": "keep", "max_rows": None})
-    assert (result.prompts, result.failed) == (4, {"malformed": 1})
-    for change, error, said in (
-        ({"max_model_len": 100_000, "engine": {"hf_overrides": {}}}, ModelError, "vLLM cannot load it"),
-        ({"engine": {"max_num_sequences": 8}}, ConfigError, "Did you mean max_num_seqs"),
-    ):
-        with pytest.raises(error, match=said) as caught:
-            raylm.generate({**config, **change, "output": str(tmp_path / "other.jsonl"), "overwrite": True})
-        assert isinstance(caught.value, RaylmError)

@@ -1,9 +1,8 @@
-"""Every kind of run through every entry point. A new feature adds its row to CONFIGURATIONS.
+"""Sends each kind of run through the entry points. A new feature adds a row to CONFIGURATIONS and to SLOW.
 
-Each cell works, or is refused before the start with the reason in its row. A run with one worker goes the way of the
-command line, in this process, and one with two workers that of the Python API. `make test-integration` has the cells in
-EVERY_COMMIT, and `make test-slow` the others. This file has a cluster of its own, so that it runs in parallel with the
-files that share one.
+Single-worker runs train in this process, like the command line, so an offline row takes only seconds. Two-worker runs
+use the Python API. They start processes, as online runs do, so only a few of each are listed. This file has its own
+cluster and can run in parallel with the files that share one.
 """
 
 import json
@@ -21,7 +20,6 @@ import raylm
 from examples.vision.tiny import write_data
 from raylm.config.load import load_config, read_yaml
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, RunDirError
 from raylm.models.folder import list_model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
@@ -61,74 +59,57 @@ ONLINE = {"objective.name": "grpo", "rollout.num_generations": 4, "rollout.max_t
 
 @dataclass(frozen=True)
 class Configuration:
-    """rows: a key of ROWS, or `images`. settings: for all entry points; FOLDER is that of the files. train_only:
-    settings that a session does not have. session_refusal: the error of a session, if it does not support the run.
+    """rows: a key of ROWS, or `images`. settings: for all entry points; FOLDER is that of the files.
     objects: setting -> the function in USER_CODE that it gets as an object, from a new notebook each time."""
 
     rows: str
     settings: dict[str, Any] = field(default_factory=dict)
-    train_only: dict[str, Any] = field(default_factory=dict)
-    session_refusal: str | None = None
     objects: dict[str, str] = field(default_factory=dict)
 
 
 EVALUATES = {"data.eval": "FOLDER/answers.jsonl", "training.eval_interval_steps": 1, "training.eval_on_start": True}
 EXPERTS = {"model.path": "FOLDER/experts", "training.method": "lora", "lora.expert_rank": "auto"}
+WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
+"""Divides each file of 12 rows into at least two windows."""
 CONFIGURATIONS = {
-    "sft": Configuration("answers", train_only={**EVALUATES, "training.early_stopping_patience": 9}),
+    "sft": Configuration("answers", {**EVALUATES, "training.early_stopping_patience": 9}),
     "lisa": Configuration(
         "answers", {"training.method": "lisa", "lisa": {"num_active_layers": 1, "interval_steps": 3}}
     ),
     "dpo": Configuration(
         "pairs",
-        {"objective.name": "dpo", "training.method": "lora"},
-        train_only={"data.eval_ratio": 0.2, "training.evals_per_epoch": 1},
+        {"objective.name": "dpo", "training.method": "lora", "data.eval_ratio": 0.2, "training.evals_per_epoch": 1},
     ),
-    "kto": Configuration("labeled", {"objective.name": "kto"}, session_refusal="objective.name=kto: cannot be used"),
+    "kto": Configuration("labeled", {"objective.name": "kto"}),
     "grpo": Configuration(
         "prompts",
-        {**ONLINE, "rollout.rewards": "FOLDER/user.py:vowels"},
-        train_only={"data.eval": "FOLDER/prompts.jsonl", "training.eval_interval_steps": NUM_STEPS},
-        session_refusal="objective.name=grpo: cannot be used",
-    ),
-    "agent": Configuration(
-        "prompts",
-        {**ONLINE, "rollout.agent": "FOLDER/user.py:solve"},
-        session_refusal="objective.name=grpo: cannot be used",
+        {
+            **ONLINE,
+            "rollout.rewards": "FOLDER/user.py:vowels",
+            "data.eval": "FOLDER/prompts.jsonl",
+            "training.eval_interval_steps": NUM_STEPS,
+        },
     ),
     "loss_object": Configuration("answers", objects={"objective.function": "focal"}),
-    "grpo_objects": Configuration(
-        "prompts",
-        ONLINE,
-        session_refusal="objective.name=grpo: cannot be used",
-        objects={"rollout.rewards": "vowels", "rollout.agent": "solve"},
-    ),
     "distill": Configuration(
         "answers",
         {"objective.name": "distill", "objective.teacher": "FOLDER/teacher"},
-        session_refusal="objective.name=distill: cannot be used",
     ),
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
     "experts_dpo": Configuration("pairs", {**EXPERTS, "objective.name": "dpo"}),
     "experts_qlora": Configuration("answers", {**EXPERTS, "training.method": "qlora"}),
     "experts_grpo": Configuration(
-        "prompts",
-        {**ONLINE, **EXPERTS, "rollout.rewards": "FOLDER/user.py:vowels"},
-        session_refusal="objective.name=grpo: cannot be used",
+        "prompts", {**ONLINE, **EXPERTS, **WINDOWS}, objects={"rollout.rewards": "vowels", "rollout.agent": "solve"}
     ),
 }
-WINDOWS = {"data.window_bytes": 256, "data.piece_bytes": 256}
-"""Divides each file of 12 rows into at least two windows."""
-for name in ("sft", "dpo", "kto", "grpo", "images"):
+for name in ("sft", "dpo", "kto", "images"):
     CONFIGURATIONS[f"{name}_windows"] = replace(
-        CONFIGURATIONS[name], train_only={**CONFIGURATIONS[name].train_only, **WINDOWS}
+        CONFIGURATIONS[name], settings={**CONFIGURATIONS[name].settings, **WINDOWS}
     )
-CONFIGURATIONS["part_windows"] = Configuration(
-    "answers", train_only={**WINDOWS, "data.train_ratio": 0.75, "data.split_seed": 5}
-)
-ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate", "session", "train_session_train")
+CONFIGURATIONS["part_windows"] = Configuration("answers", {**WINDOWS, "data.train_ratio": 0.75, "data.split_seed": 5})
+ENTRY_POINTS = ("train", "resume", "replay", "explain", "evaluate")
 EVERY_COMMIT = {
-    ("sft", 1): ("train", "resume", "replay", "explain", "session"),
+    ("sft", 1): ("train", "resume", "replay", "explain"),
     ("sft", 2): ("train", "explain", "evaluate"),
     ("lisa", 1): ("train", "resume", "replay", "explain"),
     ("dpo", 1): ("train", "resume", "replay", "explain"),
@@ -140,6 +121,19 @@ EVERY_COMMIT = {
     ("images", 1): ("train", "resume", "replay", "explain"),
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
+SLOW = {
+    ("sft_windows", 1): ("train", "resume", "replay", "explain"),
+    ("dpo_windows", 1): ("replay",),
+    ("dpo_windows", 2): ("train", "explain"),
+    ("kto_windows", 1): ("train", "resume", "replay", "explain"),
+    ("images_windows", 1): ENTRY_POINTS,
+    ("part_windows", 1): ("replay", "explain"),
+    ("loss_object", 1): ("train", "resume", "replay", "explain"),
+    ("experts_dpo", 1): ("train", "resume", "replay", "explain"),
+    ("experts_qlora", 1): ENTRY_POINTS,
+    ("experts_grpo", 1): ("train", "explain"),
+}
+"""The same for `make test-slow`."""
 
 
 class Case:
@@ -163,7 +157,7 @@ class Case:
         self._result: TrainResult | None = None
 
     def train(self, run_dir: Path, **training: Any) -> TrainResult:
-        settings = {**self.settings, **self._locate(self.configuration.train_only), "run.dir": str(run_dir)}
+        settings = {**self.settings, "run.dir": str(run_dir)}
         settings |= self.define_objects()
         settings |= {
             "data.train": str(self.data),
@@ -188,17 +182,6 @@ class Case:
         for step in range(3, NUM_STEPS + 1):
             shutil.rmtree(run / f"checkpoints/step-{step:08d}", ignore_errors=True)
         return run
-
-    def open_session(self, run_dir: Path, **training: Any) -> raylm.Session:
-        settings = {**self.settings, **self.define_objects(), "run.dir": str(run_dir), "training": training}
-        return raylm.Session(settings.pop("model.path"), settings)
-
-    def read_rows(self) -> list[dict[str, Any]]:
-        rows = [json.loads(line) for line in self.data.read_text().splitlines()[:3]]
-        return [
-            row | {"images": [str(self.folder / name) for name in row["images"]]} if "images" in row else row
-            for row in rows
-        ]
 
     def _locate(self, settings: dict[str, Any]) -> dict[str, Any]:
         return json.loads(json.dumps(settings).replace("FOLDER", str(self.folder)))
@@ -231,7 +214,7 @@ def check_train(case: Case, folder: Path) -> None:
     assert list(norms) == [1, 2, 3, 4]
     assert all(0 < norm < math.inf for norm in norms.values())
     card = (case.run / "export/README.md").read_text()
-    has_windows = WINDOWS.items() <= case.configuration.train_only.items()
+    has_windows = WINDOWS.items() <= case.configuration.settings.items()
     assert (result.data["num_windows"] > 1) == has_windows
     assert f"{Path(case.data).name}: {'read in windows' if has_windows else '12 rows'}, digest" in card
     for path in list_model_files(case.run / "export"):  # which --push uploads
@@ -255,7 +238,7 @@ def check_resume(case: Case, folder: Path) -> None:
 
 def check_replay(case: Case, folder: Path) -> None:
     case.finished()
-    repeated = (raylm.replay if case.uses_api else in_driver.replay)(case.run, 4, case.define_objects())
+    repeated = in_driver.replay(case.run, 4, case.define_objects())
     assert repeated.start >= 2
     assert (repeated.difference, repeated.changes) == (0, [])
 
@@ -285,70 +268,13 @@ def check_evaluate(case: Case, folder: Path) -> None:
     assert (duplicates.problem, duplicates.num_rows, duplicates.ids) == ("", 12, trained)
 
 
-def is_refused(case: Case, run_dir: Path, **training: Any) -> bool:
-    """Checks that a session is refused if its row says so, without a change of the run directory."""
-    if case.configuration.session_refusal:
-        before = sorted(run_dir.rglob("*"))
-        with pytest.raises(ConfigError, match=case.configuration.session_refusal):
-            case.open_session(run_dir, **training)
-        assert sorted(run_dir.rglob("*")) == before
-    return case.configuration.session_refusal is not None
-
-
-def check_session(case: Case, folder: Path) -> None:
-    """A session learns its rows. `raylm train` then takes all its steps from there, from the beginning of its data."""
-    if is_refused(case, folder / "session"):
-        return
-    with case.open_session(folder / "session") as session:
-        losses = []
-        for _ in range(NUM_STEPS + 1):
-            losses.append(session.forward_backward(case.read_rows()).loss)
-            session.optimizer_step()
-        saved = session.save()
-    assert losses[-1] < losses[0]
-    result = case.train(folder / "run", resume=str(saved))
-    assert result.steps == 2 * NUM_STEPS + 1
-    case.finished()
-    for metric in ("train/learning_rate", "train/epoch", "train/tokens"):
-        assert list(read_steps(folder / "run", metric).values()) == list(read_steps(case.run, metric).values())
-
-
-def check_train_session_train(case: Case, folder: Path) -> None:
-    """A run that was stopped with ctrl-c continues in a session, and then with the rest of its data."""
-    run = case.interrupted(folder)
-    (run / "stop").touch()
-    if is_refused(case, run, resume="auto"):
-        return
-    with case.open_session(run, resume="auto") as session:
-        for _ in range(3):
-            session.forward_backward(case.read_rows())
-            session.optimizer_step()
-        assert session.save().name == "step-00000005"
-    assert case.train(run, resume="auto").steps == NUM_STEPS + 3
-    for step in (3, 4):
-        expected = raylm.explain(case.run, step=step)
-        rows = raylm.explain(run, step=step + 3)
-        assert {row.row for row in rows} == {row.row for row in expected}
-        assert read_steps(run, "train/learning_rate")[step + 3] == read_steps(case.run, "train/learning_rate")[step]
-    with pytest.raises(RunDirError, match="a session has taken step 3"):
-        raylm.replay(run, 4)
-
-
 CELLS = [
-    pytest.param(name, count, entry, marks=() if entry in EVERY_COMMIT.get((name, count), ()) else pytest.mark.slow)
-    for name in CONFIGURATIONS
-    for count in (1, 2)
-    for entry in ENTRY_POINTS
+    pytest.param(name, count, entry, marks=marks)
+    for table, marks in ((EVERY_COMMIT, ()), (SLOW, pytest.mark.slow))
+    for (name, count), entries in table.items()
+    for entry in entries
 ]
-CHECKS = (
-    check_train,
-    check_resume,
-    check_replay,
-    check_explain,
-    check_evaluate,
-    check_session,
-    check_train_session_train,
-)
+CHECKS = (check_train, check_resume, check_replay, check_explain, check_evaluate)
 
 
 @pytest.mark.timeout(600)

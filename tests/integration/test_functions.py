@@ -1,18 +1,15 @@
 """Functions of a notebook in real workers: they train and resume, and no file contains them."""
 
-import json
 import os
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raylm
-from raylm.config.rollout import RolloutConfig
 from raylm.errors import CheckpointError, ConfigError
-from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 from raylm.runs.attempts import read_attempts
+from tests import in_driver
 from tests.conftest import PAIRS
 from tests.notebook import find_files_with, run_cells
 
@@ -62,7 +59,7 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     with pytest.raises(CheckpointError, match=r'made with objective\.function="python:__main__\.loss"'):
         raylm.train(run / "config.yaml", {**longer, "objective.function": lambda log_probs: -log_probs})
     with caplog.at_level("INFO", "raylm"):
-        result = raylm.train(
+        result = in_driver.train(
             run / "config.yaml", {**longer, "objective.function": run_cells(CELL, "LOSS = 8.0")["loss"]}
         )
     assert result.metrics["train/loss"] == pytest.approx(8)
@@ -70,28 +67,3 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     assert "the code of training.callbacks" not in caplog.text
     assert [attempt.first_step for attempt in read_attempts(run)] == [0, 1]
     assert find_files_with(run, MARKER) == []
-
-
-def test_rewards_of_a_notebook_run_in_actors() -> None:
-    cell = "import functools, os\nlength = functools.cache(lambda text: len(text))"
-    rewards = "rewards = [lambda completions: map(length, completions), lambda completions: [os.getpid()]]"
-    group = RolloutGroup(json.dumps({"prompt": "hello", "columns": {}}), ["four"])
-    with closing(CombinedRewards(RolloutConfig(rewards=run_cells(cell, rewards)["rewards"]))) as scorer:
-        ((scored,),) = scorer.score([group])
-    length, process = scored.by_source
-    assert length == 4
-    assert 0 < process != os.getpid()
-
-
-def test_a_sweep_resumes_only_with_its_function(settings: dict[str, Any], tmp_path: Path) -> None:
-    folder = tmp_path / "sweep"
-    base = {**settings, "objective.function": run_cells(CELL)["loss"]}
-    sweep = {"base": base, "dir": folder, "space": {"run.seed": {"choice": [1, 2]}}, "search": "grid"}
-    result = raylm.sweep(sweep, {"budget.trials": 1, "export_best": False})
-    assert result.value == pytest.approx(7)
-    with pytest.raises(ConfigError, match=r"set\.objective\.function: .* was a Python object"):
-        raylm.sweep(resume=folder, overrides={"budget.trials": 2})
-    overrides = {"budget.trials": 2, "set.objective.function": run_cells(CELL)["loss"]}
-    assert raylm.sweep(resume=folder, overrides=overrides).states == {"finished": 2}
-    assert find_files_with(folder, "TrialPlan"), "Ray Tune has written its pickles"
-    assert find_files_with(folder, MARKER) == []

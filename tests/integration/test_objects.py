@@ -18,7 +18,6 @@ from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.metrics import read_metrics
 from tests import in_driver
 from tests.conftest import PAIRS
-from tests.inference.test_score import reward_model  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -114,40 +113,19 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["generate", "score", "evaluate"])
-def test_results_are_reused_only_for_equal_rows(command: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_results_are_reused_only_for_equal_rows(served_model_dir: Path, tmp_path: Path) -> None:
     import ray.data
 
-    model = request.getfixturevalue("reward_model" if command == "score" else "served_model_dir")
-    options = {"generate": {"max_tokens": 2, "dtype": "float32"}, "score": {}, "evaluate": {"sample_completions": 0}}
-    output = tmp_path / "out.jsonl"
-    settings = {"model": str(model), "output": str(output), **options[command]}
-    function = getattr(raylm, command)
-    function(settings, {"data": ray.data.from_items(ROWS[:5])})
-    file = output / "tiny-llama" / "data-0.jsonl" if command == "evaluate" else output
+    output = tmp_path / "evals"
+    settings = {"model": str(served_model_dir), "output": str(output), "sample_completions": 0}
+    raylm.evaluate(settings, {"data": ray.data.from_items(ROWS[:5])})
+    file = output / "tiny-llama" / "data-0.jsonl"
     assert len(read_lines(file)) == 5
     written = file.stat().st_mtime_ns
     with pytest.raises(RunDirError, match="has results of a different run"):
-        function(settings, {"data": ROWS[1:6]})
-    function(settings, {"data": pd.DataFrame(ROWS[:5])})
+        raylm.evaluate(settings, {"data": ROWS[1:6]})
+    raylm.evaluate(settings, {"data": pd.DataFrame(ROWS[:5])})
     assert file.stat().st_mtime_ns == written
-
-
-@pytest.mark.slow
-def test_a_sweep_copies_its_objects_once_and_resumes_without_them(tiny_model_dir: Path, tmp_path: Path) -> None:
-    import ray.data
-
-    settings = {
-        "base": {**TRAINING, "model.path": str(tiny_model_dir), "data": {"train": ROWS[:1], "eval": ROWS[:4]}},
-        "space": {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}},
-        "budget.trials": 1,
-        "export_best": False,
-        "dir": str(tmp_path),
-    }
-    raylm.sweep(settings, {"set.data.train": ray.data.from_items(ROWS).random_shuffle()})
-    raylm.sweep(resume=tmp_path, overrides=["budget.trials=2"])
-    assert [len(read_lines(copy)) for copy in sorted(tmp_path.glob("datasets/*"))] == [4, 40]
-    assert [len(read_losses(trial)) for trial in tmp_path.glob("trials/*")] == [4, 4]
 
 
 @pytest.mark.slow

@@ -19,13 +19,12 @@ from pyarrow import feather
 import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
 from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.checkpoints.layout import compute_sha256
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.metrics import read_metrics
 from tests import in_driver
 from tests.tiny import build_tiny_model
-from tests.training.support import read_checkpoint
+from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -86,14 +85,13 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["qwen3_moe_fp8", "gpt_oss"])
 def test_the_engine_of_a_converted_model_has_its_trained_weights(
-    name: str, settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
+    settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
 ) -> None:
     """vLLM on a CPU must pack experts again after each update. It loads the experts and the attention sinks of gpt-oss
     in its own way."""
     run = tmp_path / "run"
-    changed = {"model.path": str(published(name)), "run.dir": str(run), "data.eval": []}
+    changed = {"model.path": str(published("gpt_oss")), "run.dir": str(run), "data.eval": []}
     in_driver.train(settings, {**changed, "training.max_steps": 2})
     lines = read_metrics(run)
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
@@ -157,84 +155,13 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
     assert scored.reward > 7
 
 
-SANDBOX_AGENT = """
-from openai import OpenAI
-
-def solve(row):
-    reply = OpenAI().chat.completions.create(model="", messages=[{"role": "user", "content": row["prompt"]}])
-    if row["bonus"] >= 2:
-        raise ConnectionError("the sandbox is down")
-    return len(reply.choices[0].message.content) / 10
-"""
-
-
-@pytest.mark.slow
-def test_a_run_continues_with_a_repaired_agent(
-    settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """All conversations of the second step fail, before the first regular checkpoint. The first step is not lost."""
-    run = tmp_path / "run"
-    agent = tmp_path / "agent.py"
-    agent.write_text(SANDBOX_AGENT)
-    changed = {"rollout.rewards": [], "rollout.agent": f"{agent}:solve", "data.eval": [], "data.shuffle": False}
-    changed |= {
-        "training.max_steps": 2,
-        "checkpoint.interval_steps": 500,
-        "run.dir": str(run),
-        "training.method": "lisa",
-    }
-    with pytest.raises(ConfigError, match=r"8 of 8 rollouts have no reward.*continue with training\.resume=auto"):
-        raylm.train(settings, changed)
-    assert "the sandbox is down" in caplog.text
-    assert any("the sandbox is down" in event.get("warning", "") for event in read_events(run))
-    agent.write_text(SANDBOX_AGENT.replace(">= 2", "> 99").replace("return ", "return 100 + "))
-    assert in_driver.train(settings, changed | {"training.resume": "auto"}).steps == 2
-    rounds = [feather.read_table(path).to_pylist() for path in sorted(run.glob("rollouts/batch-*"))]
-    assert [{(row["attempt"], row["reward"] >= 100) for row in rows} for rows in rounds] == [{(0, False)}, {(1, True)}]
-
-
-ENVIRONMENT = """
-class Echo:
-    def reset(self, prompt, **columns):
-        self.turns = 0
-
-    def step(self, text):
-        self.turns += 1
-        return text[:3] + "?" if self.turns < 2 else None
-
-def length(completions):
-    return [len(turns) + len(turns[-1]["content"]) / 10 for turns in completions]
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("objective", "engines"), [("raft", 1), ("online_dpo", 1), ("dapo", 2)])
-def test_two_workers_share_their_engines(
-    settings: dict[str, Any], tmp_path: Path, objective: str, engines: int
-) -> None:
-    (tmp_path / "echo.py").write_text(ENVIRONMENT)
-    changed = {
-        "objective.name": objective,
-        "rollout": {"steps_per_generation": 2, "max_staleness": 1, "rewards": f"{tmp_path}/echo.py:length"},
-        "rollout.num_engines": engines,
-        "rollout.environment": f"{tmp_path}/echo.py:Echo",
-        "training.method": "lora",
-        "cluster.num_workers": 2,
-        "run.dir": str(tmp_path / "run"),
-    }
-    result = in_driver.train(settings, changed)
-    assert result.steps == 3
-    rounds = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rollouts/*"))]
-    assert [table["weights_steps"][0][0].as_py() for table in rounds] == [0, 0]  # both are made at the start
-
-
 @pytest.mark.slow
 def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
     settings: dict[str, Any], tmp_path: Path
 ) -> None:
     import ray
 
-    in_driver.train(settings, {"run.dir": str(tmp_path / "run"), "data.eval": []})
+    run_in_process(make_config(Path(settings["model.path"]), tmp_path / "run", "training.max_steps=1"), Rows())
     config = load_config(TrainConfig, settings, {"rollout.max_tokens": 200, "data.max_seq_len": 256})
     (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
     first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
@@ -269,21 +196,6 @@ def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
     ray.kill(engine)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("objective", ["grpo", "sft"])
-def test_a_sweep_by_the_rewards_of_completions(settings: dict[str, Any], tmp_path: Path, objective: str) -> None:
-    """One trial after the other, each with its own engine."""
-    rows = [{"prompt": f"who are you {number}?", "completion": "me", "bonus": number} for number in range(6)]
-    (tmp_path / "rows.json").write_text(json.dumps(rows))
-    data = {"data.train": str(tmp_path / "rows.json"), "data.eval": str(tmp_path / "rows.json")}
-    base = {**settings, **data, "objective.name": objective, "training.max_steps": 1, "run.dir": "unused"}
-    space = {"optimizer.learning_rate": {"choice": [1e-3, 1e-2]}}
-    search = {"search": "grid", "metric": "eval/reward", "mode": "max", "max_concurrent_trials": 1}
-    result = raylm.sweep({"base": base, "space": space, "dir": str(tmp_path / "sweep"), **search})
-    assert sum(result.states.values()) == 2
-    assert result.value is not None
-
-
 SLOW_AGENT = """
 import time
 from openai import OpenAI
@@ -299,7 +211,7 @@ def solve(row):
 
 
 @pytest.mark.slow
-def test_kills_in_the_middle_of_a_generation_batch_lose_no_rollout(settings: dict[str, Any], tmp_path: Path) -> None:
+def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: dict[str, Any], tmp_path: Path) -> None:
     """The final weights are those of an undisturbed training on the same rounds."""
     run = tmp_path / "run"
     (tmp_path / "agent.py").write_text(SLOW_AGENT)
@@ -307,33 +219,31 @@ def test_kills_in_the_middle_of_a_generation_batch_lose_no_rollout(settings: dic
         "data.eval": [],
         "data.max_seq_len": 256,
         "rollout": {**settings["rollout"], "rewards": [], "agent": f"{tmp_path}/agent.py:solve"},
-        "training.max_steps": 6,
+        "training.max_steps": 4,
     }
     config = load_config(TrainConfig, settings, changed | {"run.dir": str(run)})
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
     command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml"), "training.resume=auto"]
     environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
-    digests = dict[Path, str]()
-    answered = set[str]()
 
     def complete_lines() -> set[str]:
-        logs = sorted(run.glob("rollouts/partial-*"))  # one, that of the current round
-        return {line for log in logs for line in log.read_text().split("\n")[1:-1]}
+        lines = set[str]()
+        for log in run.glob("rollouts/partial-*"):
+            with suppress(FileNotFoundError):  # its generation batch has just ended
+                lines.update(log.read_text().split("\n")[1:-1])
+        return lines
 
-    for _ in range(2):
-        process = psutil.Popen(command, env=environment)
-        before = complete_lines()
-        while len(complete_lines() - before) < 2:
-            assert process.poll() is None
-            time.sleep(0.05)
-        for member in [*process.children(recursive=True), process]:
-            with suppress(psutil.NoSuchProcess):  # ended with its parent
-                member.kill()
-        process.wait()
-        answered |= complete_lines()
-        found = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
-        assert digests.items() <= found.items()
-        digests = found
+    process = psutil.Popen(command, env=environment)
+    while not (any(run.glob("checkpoints/step-*")) and len(complete_lines()) >= 2):
+        assert process.poll() is None
+        time.sleep(0.05)
+    for member in [*process.children(recursive=True), process]:
+        with suppress(psutil.NoSuchProcess):  # ended with its parent
+            member.kill()
+    process.wait()
+    answered = complete_lines()
+    digests = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
+    assert digests
     subprocess.run(command, check=True, env=environment)
     assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
@@ -342,5 +252,5 @@ def test_kills_in_the_middle_of_a_generation_batch_lose_no_rollout(settings: dic
         for sequences, *_ in json.loads(line)[1]:
             assert all(completion_ids in recorded for _, completion_ids, *_ in sequences)
     in_driver.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
-    final, again = (read_checkpoint(folder / "checkpoints/step-00000006") for folder in (run, tmp_path / "again"))
+    final, again = (read_checkpoint(folder / "checkpoints/step-00000004") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())

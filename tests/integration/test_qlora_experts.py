@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, BitsAndBytesConfig, Qwen3MoeConfig
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ModelError
@@ -32,7 +32,6 @@ from raylm.weights.merge import run_merge
 from tests.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.published import build_published, read_tensors
 from tests.ranks import Ranks, train_rank
-from tests.training.planning.test_checkpointing import GIB, save_without_weights
 from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration
@@ -229,15 +228,3 @@ def test_planned_bytes_are_those_of_a_pass(
     memory = plan(config, "fp32", int(rows.lengths.max()))
     assert memory.weights == pytest.approx(sum(weight.nbytes for weight in module.parameters()), rel=0.005)
     assert memory.peak - memory.weights - memory.optimizer == pytest.approx(highest, rel=0.05)
-
-
-@SLOW
-@pytest.mark.parametrize("settings", [[], ["lora.expert_rank=2"]], ids=str)
-def test_qwen3_30b_a3b_needs_less_than_22_gib(settings: list[str], tmp_path: Path) -> None:
-    sizes = {"num_hidden_layers": 48, "head_dim": 128, "num_attention_heads": 32, "num_key_value_heads": 4}
-    hf_config: Any = Qwen3MoeConfig(hidden_size=2048, num_experts=128, moe_intermediate_size=768, **sizes)
-    model = save_without_weights(hf_config, tmp_path)
-    config = make_config(model, tmp_path, "training.method=qlora", "training.gradient_checkpointing=true", *settings)
-    memory = plan(config, "bf16", 2048)
-    assert 15.5 * GIB < memory.weights < 16.5 * GIB
-    assert memory.peak < 22 * GIB

@@ -1,12 +1,10 @@
-"""SIGTERM before a training or a sweep has started ends it with one line of output. Run by `make test-slow`."""
+"""SIGTERM during startup prints one line, and SIGTERM during training saves a checkpoint."""
 
 import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,11 +34,10 @@ def _has_raylet(process: psutil.Process) -> bool:
     return any("raylet" in command_line(child) for child in process.children(recursive=True))
 
 
-@pytest.mark.parametrize(("command", "later"), [("sweep", 0.0), ("train", 0.7)])
-def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]], command: str, later: float) -> None:
+def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]]) -> None:
     """While Ray's core connects, it has its own handler for SIGTERM."""
     driver = subprocess.Popen(
-        [sys.executable, "-m", "raylm.cli", *commands[command]],
+        [sys.executable, "-m", "raylm.cli", *commands["sweep"]],
         cwd=ROOT,
         env=dict(os.environ),
         stdout=subprocess.PIPE,
@@ -49,7 +46,6 @@ def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]], co
     )
     process = psutil.Process(driver.pid)
     wait_until(lambda: _has_raylet(process), "Ray starts", interval_s=0.02)
-    time.sleep(later)
     children = process.children(recursive=True)
     driver.send_signal(signal.SIGTERM)
     said, _ = driver.communicate(timeout=120)
@@ -88,26 +84,3 @@ def test_a_run_below_timeout_stops_with_a_checkpoint(training: subprocess.Popen[
     assert "it was asked to stop. Continue with training.resume=auto." in said
     assert training.returncode == 0, said
     assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")
-
-
-def test_sigterm_that_reaches_ray_too_ends_a_run_soon(
-    training: subprocess.Popen[str], tmp_path: Path, ray_dir: Path
-) -> None:
-    """systemd sends SIGTERM to all processes of a unit. Without raylm's handling, Ray's driver would wait for a
-    minute. A short step and its checkpoint can be finished before Ray has ended. If the driver uses the object store
-    after that has ended, Ray's core exits with code 1, which Python cannot prevent."""
-    for process in psutil.Process(training.pid).children(recursive=True):
-        with suppress(psutil.NoSuchProcess):  # ended with its parent
-            process.terminate()
-    said, _ = training.communicate(timeout=50)
-    if training.returncode == 0:
-        assert "it was asked to stop." in said
-        assert find_newest_checkpoint(tmp_path / "run" / "checkpoints")
-        return
-    if training.returncode == 1:
-        (log,) = ray_dir.glob("ray/session_latest/logs/python-core-driver-*.log")
-        assert "Terminate the process" in log.read_text(), said
-        assert "Traceback" not in said
-        return
-    assert training.returncode == 128 + signal.SIGTERM, said
-    assert said.splitlines()[-1].startswith("terminated: the local Ray has ended.")

@@ -1,4 +1,4 @@
-"""A model whose prompt opens its thinking with an unknown control token, on each path to a reward, with a real vLLM."""
+"""A model whose prompt opens its thinking with an unknown control token, in online training with vLLM."""
 
 import itertools
 import json
@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 import torch
+from pyarrow import feather
 from transformers import AutoModelForCausalLM
 
-import raylm
+from raylm.training.run import TrainResult
+from tests import in_driver
 from tests.tiny import build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -23,11 +25,13 @@ TEMPLATE = (
 CALL = '<tool_call>{"name": "look", "arguments": {"x": 1}}</tool_call>'
 FULL = "<|muse|>5<|say|>4"
 PROGRAMS = """
-import json, pathlib
+import json, pathlib, uuid
 from openai import OpenAI
 
 def note(name, value):
-    (pathlib.Path(__file__).parent / f"{name}.json").write_text(json.dumps(value))
+    file = pathlib.Path(__file__).with_name(uuid.uuid4().hex)  # several processes write at once
+    file.write_text(json.dumps(value))
+    file.replace(file.with_name(f"{name}.json"))
 
 def reward(completions, final_answers):
     note("reward", [completions[0], final_answers[0]])
@@ -82,17 +86,18 @@ def build_model(folder: Path, *last_tokens: str) -> str:
     return str(folder)
 
 
-def train(folder: Path, model: str, **rollout: str) -> None:
-    raylm.train(
+def train(folder: Path, model: str, overrides: dict[str, Any]) -> TrainResult:
+    return in_driver.train(
         {
             "model.path": model,
             "data": {"train": f"{folder}/prompts.json", "max_seq_len": 256},
             "objective.name": "grpo",
-            "rollout": {"rewards": f"{folder}/programs.py:reward", "num_generations": 2, "max_tokens": 8, **rollout},
+            "rollout": {"rewards": f"{folder}/programs.py:reward", "num_generations": 2, "max_tokens": 8},
             "run.dir": str(folder / "run"),
             "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
             "metrics.report_to": [],
-        }
+        },
+        overrides,
     )
 
 
@@ -102,7 +107,24 @@ def noted(folder: Path, name: str) -> Any:
 
 @pytest.mark.slow
 def test_an_environment_gets_the_answer_and_rewards_get_full_completions(tmp_path: Path) -> None:
-    train(tmp_path, build_model(tmp_path / "model"), environment=f"{tmp_path}/programs.py:Quiz")
+    """Also covers two workers that share two engines and generate one batch ahead."""
+    overrides = {
+        "rollout.environment": f"{tmp_path}/programs.py:Quiz",
+        "rollout.num_engines": 2,
+        "rollout.steps_per_generation": 2,
+        "rollout.max_staleness": 1,
+        "objective.name": "dapo",
+        "data.train": f"{tmp_path}/sums.json",
+        "training.method": "lora",
+        "training.max_steps": 3,
+        "training.num_epochs": 3,
+        "training.global_batch_size": 2,
+        "cluster.num_workers": 2,
+    }
+    (tmp_path / "sums.json").write_text(json.dumps([{"prompt": f"{number} + {4 - number}?"} for number in range(6)]))
+    assert train(tmp_path, build_model(tmp_path / "model"), overrides).steps == 3
+    batches = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rollouts/batch-*"))]
+    assert [table["weights_steps"][0][0].as_py() for table in batches] == [0, 0]  # both are generated at the start
     assert noted(tmp_path, "program") == "4"
     turns, final_answer = noted(tmp_path, "reward")
     assert [turn["content"] for turn in turns] == [FULL, "again", FULL]
@@ -111,22 +133,8 @@ def test_an_environment_gets_the_answer_and_rewards_get_full_completions(tmp_pat
 
 @pytest.mark.slow
 def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Path) -> None:
-    train(tmp_path, build_model(tmp_path / "model", CALL), agent=f"{tmp_path}/programs.py:agent")
+    train(tmp_path, build_model(tmp_path / "model", CALL), {"rollout.agent": f"{tmp_path}/programs.py:agent"})
     expected = ["5", "4", "look", '{"x": 1}']
     assert noted(tmp_path, "program") == {"whole": expected, "stream": expected}
     turns, _ = noted(tmp_path, "reward")
     assert [turn["content"] for turn in turns] == [FULL, "again", FULL + CALL]
-
-
-@pytest.mark.slow
-def test_plain_sampling(tmp_path: Path) -> None:
-    train(tmp_path, build_model(tmp_path / "model"))
-    assert noted(tmp_path, "reward") == [FULL, "4"]
-
-
-@pytest.mark.slow
-def test_evaluate_with_rewards(tmp_path: Path) -> None:
-    model = build_model(tmp_path / "model")
-    paths = {"data": f"{tmp_path}/prompts.json", "output": f"{tmp_path}/evals"}
-    raylm.evaluate({"model": model, "rewards": f"{tmp_path}/programs.py:reward", "max_tokens": 8, **paths})
-    assert noted(tmp_path, "reward") == [FULL, "4"]

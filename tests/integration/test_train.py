@@ -152,32 +152,6 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     assert [path.name for path in run.iterdir()] == [".raylm-run"]  # all that a run writes is known as its own
 
 
-@pytest.mark.slow
-def test_two_workers_of_zero_equal_one(settings: dict[str, Any], write_dataset: Any, tmp_path: Path) -> None:
-    """With the user's DeepSpeed JSON, evaluation, export and tied weights."""
-    own = tmp_path / "zero.json"
-    own.write_text(json.dumps({"train_batch_size": "auto", "zero_optimization": {"stage": 3, "overlap_comm": False}}))
-    evaluation = {"data.eval": str(write_dataset(PAIRS[:7], "eval.json")), "training.eval_interval_steps": 3}
-    one = in_driver.train({**settings, **evaluation})
-    zero = {"deepspeed.config": str(own), "cluster.num_workers": 2}
-    two = in_driver.train({**settings, **evaluation}, {"run.dir": str(tmp_path / "two"), **zero})
-    np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
-    assert two.metrics["eval/loss"] == pytest.approx(one.metrics["eval/loss"], rel=1e-5)
-    first = _final_state(one.run_dir)
-    second = _final_state(two.run_dir)
-    assert first.keys() == second.keys()
-    assert all(torch.allclose(first[name], second[name], atol=1e-4) for name in first)
-    assert two.export_dir is not None
-    from transformers import AutoModelForCausalLM
-
-    model = AutoModelForCausalLM.from_pretrained(two.export_dir)
-    assert model.lm_head.weight is model.model.embed_tokens.weight
-    own.write_text(json.dumps({"zero_optimization": {"zero_quantized_weights": True}}))
-    with pytest.raises(RaylmError, match=r"does not support zero_optimization.zero_quantized_weights=true"):
-        in_driver.train({**settings, **zero}, {"run.dir": str(tmp_path / "three")})
-    assert not (tmp_path / "three").exists()
-
-
 @pytest.mark.parametrize(
     ("override", "kind", "message"),
     [

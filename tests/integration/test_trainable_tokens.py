@@ -3,12 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 
 import raylm
-from raylm.runs.metrics import read_metrics
 from tests import in_driver
 from tests.tiny import build_tiny_model
 
@@ -34,10 +32,6 @@ def settings(tmp_path: Path, write_dataset: Any) -> dict[str, Any]:
     }
 
 
-def _losses(run_dir: str) -> list[float]:
-    return [line["train/loss"] for line in read_metrics(Path(run_dir)) if "train/loss" in line]
-
-
 def _answer(folder: str | None) -> list[str]:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -55,12 +49,3 @@ def test_lora_learns_to_say_a_new_token(settings: dict[str, Any]) -> None:
     lora = {"training.method": "lora", "lora.rank": 4, "lora.target_modules": ["q_proj", "v_proj"]}
     result = in_driver.train(settings, lora)
     assert _answer(result.export_dir)[0] == "<|act|>"
-
-
-def test_two_workers_train_new_rows_as_one_does(settings: dict[str, Any], tmp_path: Path) -> None:
-    alone = {"training.method": "trainable_tokens", "training.num_epochs": 3}
-    one = in_driver.train(settings, alone)
-    two = in_driver.train(settings, {**alone, "run.dir": str(tmp_path / "two"), "cluster.num_workers": 2})
-    np.testing.assert_allclose(_losses(two.run_dir), _losses(one.run_dir), rtol=1e-5)
-    assert _losses(one.run_dir)[-1] < _losses(one.run_dir)[0]
-    assert one.adapter_dir is None

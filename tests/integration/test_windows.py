@@ -16,7 +16,6 @@ from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run
 from tests import in_driver
 from tests.conftest import command_line
-from tests.integration.sweep_support import finished, write_sweep
 from tests.integration.window_support import format_rows, read_steps, write_mix
 
 NUM_ROWS = 160
@@ -107,7 +106,7 @@ def test_steps_do_not_depend_on_workers_resuming_the_feeder_or_the_cache(
         for row in explained:
             assert row.text.startswith(json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"] + "⟦")
 
-        killed = {"run.dir": str(tmp_path / "killed"), "cluster.num_workers": 3, "data.cache": False}
+        killed = {"run.dir": str(tmp_path / "killed"), "cluster.num_workers": 2, "data.cache": False}
         raylm.train(settings, killed, callbacks=[KillFeeder(psutil.Process().pid, (1, 7))])
         assert read_steps(tmp_path / "killed") == expected
 
@@ -116,7 +115,7 @@ def test_steps_do_not_depend_on_workers_resuming_the_feeder_or_the_cache(
             deleted.unlink()
             damaged.write_bytes(damaged.read_bytes()[:-40] + bytes(40))
         shutil.rmtree(tmp_path / f"run/checkpoints/step-{NUM_STEPS:08d}")
-        raylm.train(settings, {"training.resume": "auto", "cluster.num_workers": 4})
+        in_driver.train(settings, {"training.resume": "auto"})
     assert read_steps(tmp_path / "run") == expected
     assert [line["train/loss"] for line in read_metrics(tmp_path / "run")] == pytest.approx(losses, rel=1e-3)
 
@@ -140,20 +139,3 @@ def test_training_starts_before_the_later_windows_are_tokenized(
     assert result.data["num_windows"] > 30
     assert 0 < result.metrics["cache/files"] <= 3 * pieces_per_window
     assert result.data["rows"] < 300, "a short run never reads the other windows"
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_trials_of_a_sweep_take_the_steps_of_single_runs(
-    ray_cluster: Any, tiny_model_dir: Path, settings: dict[str, Any], tmp_path: Path
-) -> None:
-    """The windows depend on the seed, so one of the trials cannot use the data that the sweep has prepared."""
-    base = {key: value for key, value in settings.items() if key != "run.dir"}
-    base |= {"data.eval": str(tmp_path / "small.jsonl.gz"), "training.max_steps": None, "training.num_epochs": 1}
-    space = {"run.seed": {"choice": [1, 2]}}
-    finished(str(write_sweep(tmp_path, tiny_model_dir, Path(), Path(), base=base, space=space, search="grid")))
-    trials = [read_steps(path.parent) for path in sorted((tmp_path / "sweep").glob("*/*/attempts.jsonl"))]
-    assert trials[0] != trials[1]
-    for seed, steps in enumerate(trials, 1):
-        in_driver.train(base, {"run.dir": str(tmp_path / f"seed-{seed}"), "run.seed": seed})
-        assert steps == read_steps(tmp_path / f"seed-{seed}")

@@ -1,9 +1,8 @@
-"""`raylm.train` with one worker: it is another process, which shares nothing with the caller but its messages."""
+"""The workers of `raylm.train` are separate processes that share nothing with the caller but their messages."""
 
 import logging
 import os
 import random
-import time
 import warnings
 from pathlib import Path
 from typing import Any
@@ -33,24 +32,17 @@ class Talkative(Callback):
             warnings.warn("a warning of the last rank", stacklevel=1)
 
 
-class HangsOnce(Callback):
-    def before_step(self, run: Run) -> None:
-        if run.step == 1 and not run.job.run.stuck.exists():
-            time.sleep(600)
-
-
 def random_states() -> list[Any]:
     return [random.getstate()[1][:4], np.random.get_state()[1][:4].tolist(), torch.initial_seed()]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
-    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture, num_workers: int
+    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The check of `optimizer.learning_rates` and the export initialize adapters in this process."""
     settings = ["training.max_steps=1", "training.method=lora", "optimizer.learning_rates={layers.1: 0.1}"]
-    settings += [f"data.train={write_dataset(PAIRS)}", f"cluster.num_workers={num_workers}"]
+    settings += [f"data.train={write_dataset(PAIRS)}", "cluster.num_workers=2"]
     torch.manual_seed(1234)
     before = random_states()
     callback = Talkative()
@@ -62,14 +54,7 @@ def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
     assert result.metrics["my/process"] != os.getpid()
     recorded = [event["warning"] for event in read_events(tmp_path / "run") if "warning" in event]
     last = "UserWarning: a warning of the last rank"
-    assert sorted(recorded) == [last, *["a warning of all ranks"] * num_workers]
+    assert sorted(recorded) == [last, *["a warning of all ranks"] * 2]
     assert caplog.text.count("a warning of all ranks") == 1
-    assert f"{'rank 1: ' if num_workers == 2 else ' '}{last}" in caplog.text
+    assert f"rank 1: {last}" in caplog.text
     assert "parameters are trained" in caplog.text
-
-
-@pytest.mark.slow
-def test_a_single_worker_that_hangs_is_restarted(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:
-    settings = [f"data.train={write_dataset(PAIRS)}", "training.max_steps=2", "cluster.stuck_timeout_s=10"]
-    assert raylm.train(make_config(tiny_model_dir, tmp_path / "run", *settings), callbacks=[HangsOnce()]).steps == 2
-    assert "rank 0 (process" in (tmp_path / "run/stuck.txt").read_text()

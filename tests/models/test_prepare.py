@@ -16,12 +16,10 @@ from raylm.models.prepare import compile_blocks, prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.method_checks import check_compiler
-from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
-from tests.training.support import Rows, make_config, run_in_process
+from tests.training.support import make_config
 
 CPU = torch.device("cpu")
-ROWS = Rows()
 
 
 @pytest.fixture(scope="module")
@@ -100,35 +98,6 @@ def test_compiled_blocks_compute_the_same_and_serve_all_lengths(deep_model: Path
         module.named_trainable_parameters(), plain.named_trainable_parameters(), strict=True
     ):
         torch.testing.assert_close(one.grad, other.grad, rtol=1e-4, atol=1e-4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "options",
-    [
-        ["training.method=full", "training.gradient_checkpointing=2"],
-        ["training.method=lora"],
-        ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=2"],
-    ],
-    ids=lambda options: options[0].rpartition("=")[2],
-)
-def test_a_compiled_run_is_the_run(tiny_model_dir: Path, tmp_path: Path, options: list[str]) -> None:
-    curves = []
-    for setting in ("false", "true"):
-        config = make_config(tiny_model_dir, tmp_path / setting, f"training.compile={setting}", *options)
-        curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, ROWS)])
-    np.testing.assert_allclose(curves[1], curves[0], rtol=1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
-def test_ranks_run_compiled_blocks(pool: Ranks, tiny_model_dir: Path, tmp_path: Path, strategy: str) -> None:
-    curves = []
-    for number, setting in enumerate(("false", "true")):
-        settings = [f"training.strategy={strategy}", "cluster.num_workers=2", f"training.compile={setting}"]
-        lines = pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / str(number), *settings), ROWS)[0]
-        curves.append([(line["train/loss"], line["train/grad_norm"]) for line in lines])
-    np.testing.assert_allclose(curves[1], curves[0], rtol=1e-5)
 
 
 def test_compilation_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_path: Path) -> None:

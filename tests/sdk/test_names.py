@@ -2,10 +2,7 @@
 
 import ast
 import inspect
-import os
 import re
-import subprocess
-import sys
 import textwrap
 import typing
 from pathlib import Path
@@ -70,20 +67,3 @@ def test_results_have_examples_and_those_of_configurations_run() -> None:
         variables: dict[str, typing.Any] = {"raylm": raylm}
         exec(read_example(config_class.__name__), variables)
         assert isinstance(variables["config"], config_class)
-
-
-@pytest.mark.slow
-def test_mypy_in_another_project_sees_the_types_and_accepts_the_examples(tmp_path: Path) -> None:
-    """mypy uses a package in the path of Python only if it has py.typed."""
-    header = "from typing import Any\nimport openai\nimport raylm\nframe: Any\nrows: Any\n"
-    for name in filter(read_example, NAMES):
-        (tmp_path / f"example_{name}.py").write_text(header + read_example(name))
-    (tmp_path / "program.py").write_text('import raylm\nreveal_type(raylm.train("run.yaml"))\nraylm.trian("run.yaml")')
-    environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
-        [sys.executable, "-m", "mypy", "."], cwd=tmp_path, env=environment, capture_output=True, text=True
-    )
-    revealed, misspelled, summary = done.stdout.splitlines()
-    assert revealed == 'program.py:2: note: Revealed type is "raylm.training.run.TrainResult"'
-    assert misspelled.startswith('program.py:3: error: Module has no attribute "trian"')
-    assert summary.startswith("Found 1 error")

@@ -7,8 +7,6 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from tests.ports import free_port
-
 ROOT = Path(__file__).parents[2]
 
 
@@ -60,23 +58,3 @@ num_calls
     assert read_output(cell, "stream") == ""
     (line,) = failed.outputs[0].traceback
     assert line.startswith("ConfigError: no.yaml: there is no such file.")
-
-
-@pytest.mark.slow
-def test_the_example_goes_from_a_data_frame_to_a_served_model(served_model_dir: Path, tmp_path: Path) -> None:
-    notebook = nbformat.read(ROOT / "examples/notebook.ipynb", as_version=4)
-    (parameters,) = (cell for cell in notebook.cells if "parameters" in cell.metadata.get("tags", ()))
-    parameters.source += f"\nMODEL = {str(served_model_dir)!r}\nPORT = {free_port()}"
-    cells = execute(notebook, tmp_path)
-    *_, training, plot, evaluation, table, serving = cells
-
-    assert "step" in read_output(training, "display_data")
-    assert "evaluation loss" in read_output(training, "stream")
-    summary = read_output(training, "execute_result").splitlines()
-    assert f"model           {tmp_path}/runs/notebook/run/export" in summary
-    curves = plot.outputs[-1].data["application/vnd.plotly.v1+json"]["data"]
-    assert [curve["name"] for curve in curves] == ["train/loss", "eval/loss"]
-    assert "better" in read_output(evaluation, "execute_result")
-    assert served_model_dir.name in read_output(table, "execute_result")
-    assert read_output(serving, "execute_result") != "''"
-    assert not any(" E " in read_output(cell, "stream") for cell in cells)

@@ -1,6 +1,6 @@
 """Kills a run at random moments until it has been killed often enough, then lets it end.
 
-    python -m tests.training.kill_series MODEL RUN_DIR KILLS SEED [MIRROR]
+    python -m tests.training.kill_series MODEL RUN_DIR KILLS SEED MIRROR
 
 Each attempt is a fork of this process, which has imported everything: an attempt takes a second, and most kills fall
 into steps, saves and copies. After each kill every checkpoint that counts is held against its digests. Prints, as JSON,
@@ -26,14 +26,13 @@ from tests.training.support import Rows, make_config, run_in_process
 STEPS = 60
 
 
-def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = None) -> None:
+def main(model: str, run_dir: str, kills: int, seed: int, mirror: str) -> None:
     """Runs the program."""
     torch.set_num_threads(1)
     run = Path(run_dir)
     moments = random.Random(seed)
     settings = ["checkpoint.interval_steps=1", f"training.max_steps={STEPS}", "training.num_epochs=40"]
-    if mirror:
-        settings.append(f"checkpoint.mirror={mirror}")
+    settings.append(f"checkpoint.mirror={mirror}")
     config = make_config(Path(model), run, *settings)
     with tempfile.TemporaryDirectory() as folder:  # imports what is imported on use
         run_in_process(make_config(Path(model), Path(folder), "training.max_steps=1"), Rows())
@@ -66,15 +65,15 @@ def main(model: str, run_dir: str, kills: int, seed: int, mirror: str | None = N
     print(json.dumps({"killed_at": killed_at, "unfinished": unfinished}))
 
 
-def _check(run: Path, mirror: str | None) -> None:
+def _check(run: Path, mirror: str) -> None:
     if (run / "checkpoints").is_dir():
         for path in list_checkpoint_folders(run / "checkpoints"):
             open_state(path, read_meta(path))  # raises an error if a file is damaged
-    address = find_newest_in_mirror(mirror) if mirror else None
+    address = find_newest_in_mirror(mirror)
     if address:
         with tempfile.TemporaryDirectory() as folder:
             fetch_checkpoint(address, Path(folder))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), *sys.argv[5:])
+    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5])

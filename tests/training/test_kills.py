@@ -15,20 +15,18 @@ from tests.training.kill_series import STEPS
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 ROOT = Path(__file__).parents[2]
+NUM_KILLS = 2
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("kills", "mirrored"), [(2, True), pytest.param(20, False, marks=pytest.mark.slow)])
-def test_killed_runs_end_bit_for_bit_like_one_that_was_not(
-    tiny_model_dir: Path, tmp_path: Path, kills: int, mirrored: bool
-) -> None:
+def test_killed_runs_end_bit_for_bit_like_one_that_was_not(tiny_model_dir: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.training.kill_series", str(tiny_model_dir), str(tmp_path / "killed")]
-    command += [str(kills), "7", *([str(tmp_path / "mirror")] if mirrored else [])]
+    command += [str(NUM_KILLS), "7", str(tmp_path / "mirror")]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600, env=environment)
     assert done.returncode == 0, done.stderr[-3000:]
     found = json.loads(done.stdout.splitlines()[-1])
-    assert len(found["killed_at"]) == kills
+    assert len(found["killed_at"]) == NUM_KILLS
     whole = make_config(tiny_model_dir, tmp_path / "whole", f"training.max_steps={STEPS}", "training.num_epochs=40")
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

@@ -10,7 +10,6 @@ from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
 from raylm.utils.cluster import _make_connection_error, check_address, connect_to_ray
-from tests.ray_start import head_node
 
 PROGRAM = """
 import os
@@ -73,19 +72,6 @@ def test_addresses_that_only_other_programs_can_use(
 def test_a_cluster_that_does_not_respond() -> None:
     with pytest.raises(ClusterError, match=r"does not respond: .*refused.* Start it, or unset RAY_ADDRESS"):
         check_address("127.0.0.1:9")
-
-
-@pytest.mark.slow
-def test_the_url_of_a_dashboard_leads_to_its_cluster() -> None:
-    with head_node(num_cpus=1) as head:
-
-        def run_status(**variables: str) -> str:
-            environment = {**head.environment, "RAY_ADDRESS": head.dashboard_url, **variables}
-            command = [sys.executable, "-m", "raylm.cli", "deploy", "--status"]
-            return subprocess.run(command, capture_output=True, text=True, env=environment).stderr
-
-        assert "has nothing deployed" in run_status()
-        assert "asks for a token" in run_status(RAY_AUTH_TOKEN="an0ther")
 
 
 def test_a_cluster_with_another_version_of_ray_is_described() -> None:

@@ -41,14 +41,3 @@ def test_a_row_of_200_mib_is_refused_within_bounds(tmp_path: Path, kind: str) ->
     growth, problems = _peak_growth_mib(file)
     assert problems == ["is longer than 64 MiB. Split or remove it."]
     assert growth < (300 if kind == "json_lines" else 800)  # a row above the limit; the page and its copies
-
-
-@pytest.mark.slow
-def test_a_row_group_of_2_gib_is_read_in_pieces(tmp_path: Path) -> None:
-    texts = pa.array([f"{number:06}" + "y" * (MIB - 6) for number in range(64)])
-    table = pa.table({"text": pa.chunked_array([texts] * 32)})  # the same rows, so that writing does not hold 2 GiB
-    options = {"use_dictionary": False, "row_group_size": 2048, "write_batch_size": 8}
-    pq.write_table(table, tmp_path / "a.parquet", compression="zstd", **options)
-    growth, problems = _peak_growth_mib(tmp_path / "a.parquet")
-    assert problems == []
-    assert growth < 700

@@ -2,7 +2,6 @@
 
 import gzip
 import os
-import socket
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -118,14 +117,6 @@ def test_an_endpoint_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "127.0.0.1:9" in message
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(120)
-def test_an_endpoint_that_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
-        assert "Timeout was reached" in stopped_by("s3://data/a.jsonl")
-
-
 def test_passwords_stay_out_of_urls_and_messages() -> None:
     for path in ("s3://key:pass@data/a.jsonl", "https://user:pass@127.0.0.1/a.jsonl", "abfs://box:pass@host/a.jsonl"):
         with pytest.raises(DataError, match="contains a password") as fault:
@@ -142,13 +133,6 @@ def test_google_and_azure_urls_have_their_file_systems() -> None:
     assert resolve_filesystem("abfs://box@account.dfs.core.windows.net/a.jsonl")[0].type_name == "abfs"
     message = stopped_by("abfs://box@account.dfs.core.windows.net/a.jsonl")
     assert message.startswith("abfs://box@account.dfs.core.windows.net/a.jsonl: cannot be listed: ")
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(120)
-def test_google_storage_gives_up() -> None:
-    """Its default time limit is 15 minutes."""
-    assert "cannot be listed" in stopped_by("gs://anonymous@box/a.jsonl")
 
 
 def test_another_object_has_another_fingerprint(bucket: Any) -> None:

@@ -23,7 +23,7 @@ COMMANDS = {command.comment: command.line for command in read_commands(PAGE)}
 def covers(*names: str) -> pytest.MarkDecorator:
     """Runs a test for each of these commands, with its name in the argument `command`.
 
-    test_page.py requires such a test for each command, and the fixture `shell` fails a test that does not run it.
+    test_page.py requires such a test or a reason for each command. The `shell` fixture checks that the test runs it.
     """
     return pytest.mark.parametrize("command", names)
 
@@ -62,9 +62,9 @@ class Shell:
         folders = [word.removeprefix("run.dir=") for word in words if word.startswith("run.dir=")]
         return Path(folders[-1])
 
-    def serve(self, name: str, use: Callable[[str], None]) -> None:
+    def serve(self, name: str, use: Callable[[str], None], *settings: str) -> None:
         """Runs a server on a free port. Calls `use` with its URL where the command waits for ctrl-c."""
         port = free_port()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.serving.server.Endpoint.wait", lambda endpoint: use(endpoint.url))
-            assert f"served at http://127.0.0.1:{port}/v1" in self.run(name, f"port={port}")
+            assert f"served at http://127.0.0.1:{port}/v1" in self.run(name, f"port={port}", *settings)

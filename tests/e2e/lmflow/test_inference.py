@@ -1,6 +1,5 @@
 """The commands of docs/from-lmflow.md that run a model give the results that transformers computes."""
 
-import io
 import json
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from raylm.engines.llama_cpp import serve_gguf
 from tests.e2e.lmflow.folder import ANSWERS, DIALOGS, VISION_MODEL
 from tests.e2e.lmflow.shell import Shell, covers, load_model
 from tests.ports import free_port
-from tests.serving.lora.support import is_greedy, merged_model
+from tests.serving.lora.support import is_greedy
 from tests.serving.servers import PLAIN, read_metrics
 from tests.waiting import wait_until
 
@@ -27,14 +26,6 @@ def ask(url: str, model: str, max_tokens: int) -> tuple[list[int], list[int]]:
     options = {"temperature": 0, "return_token_ids": True}
     response = httpx.post(f"{url}/v1/chat/completions", json=request | options, timeout=120, **PLAIN).json()
     return response["prompt_token_ids"], response["choices"][0]["token_ids"]
-
-
-@covers("run_chatbot.sh")
-def test_the_chat_gives_the_trained_answers(shell: Shell, command: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    shell.run("run_finetune.sh")
-    monkeypatch.setattr("sys.stdin", io.StringIO("\n/reset\n".join(ANSWERS)))
-    lines = shell.run(command, f"port={free_port()}").splitlines()
-    assert [lines[1], lines[3]] == [f"> {answer}" for answer in ANSWERS.values()]
 
 
 @covers("run_vllm_inference.sh")
@@ -52,23 +43,6 @@ def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, 
             probabilities = model(torch.tensor([prompt + ids])).logits[0, len(prompt) - 1 : -1].softmax(-1)
             is_more_likely = probabilities > probabilities.gather(1, torch.tensor(ids)[:, None])
             assert (probabilities * is_more_likely).sum(-1).max() < 0.901
-
-
-@covers("chatbot_gradio.py")
-def test_the_server_has_the_adapter_the_prompt_structure_and_a_page(shell: Shell, command: str) -> None:
-    tokenizer = AutoTokenizer.from_pretrained("YOUR-LLAMA")
-
-    def use(url: str) -> None:
-        prompt, completion = ask(url, "robin-7b", max_tokens=24)
-        assert tokenizer.decode(prompt) == (
-            "A chat between a curious human and an artificial intelligence assistant. The assistant gives helpful, "
-            "detailed, and polite answers to the human's questions.###Human: hello###Assistant:"
-        )
-        assert is_greedy(merged_model(Path("YOUR-LLAMA"), Path("robin-7b")), prompt, completion)
-        assert not is_greedy(load_model("YOUR-LLAMA"), prompt, completion)
-        assert "<textarea" in httpx.get(url, headers={"accept": "text/html"}, **PLAIN).text
-
-    shell.serve(command, use)
 
 
 @covers("run_benchmark.sh")
@@ -109,10 +83,14 @@ def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: 
 
 @covers("speculative_decoding")
 def test_draft_tokens_are_accepted_and_do_not_change_the_completion(shell: Shell, command: str) -> None:
-    """The two tiny models have the same weights."""
+    """The two tiny models have the same weights. The server also has the prompt structure of chatbot_gradio.py."""
 
     def use(url: str) -> None:
-        assert is_greedy(load_model("Qwen/Qwen2-1.5B"), *ask(url, "Qwen2-1.5B", max_tokens=24))
+        prompt, completion = ask(url, "Qwen2-1.5B", max_tokens=24)
+        text = AutoTokenizer.from_pretrained("Qwen/Qwen2-1.5B").decode(prompt)
+        assert text.endswith("questions.###Human: hello###Assistant:")
+        assert is_greedy(load_model("Qwen/Qwen2-1.5B"), prompt, completion)
+        assert "<textarea" in httpx.get(url, headers={"accept": "text/html"}, **PLAIN).text
 
         def count_accepted() -> float:
             metrics = read_metrics(httpx.get(f"{url}/metrics", **PLAIN).text)
@@ -120,7 +98,7 @@ def test_draft_tokens_are_accepted_and_do_not_change_the_completion(shell: Shell
 
         wait_until(count_accepted, "draft tokens are accepted", timeout_s=30)
 
-    shell.serve(command, use)
+    shell.serve(command, use, "engine.chat_template=robin.jinja")
 
 
 @covers("run_vis_chatbot_gradio_minigpt4.sh")

@@ -1,4 +1,4 @@
-"""docs/from-lmflow.md has everything in LMFlow's README, and a test for each of its commands."""
+"""docs/from-lmflow.md has everything in LMFlow's README, and a test runs each feature."""
 
 import re
 import shlex
@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.templates.presets import PRESETS
 from raylm.errors import ConfigError
 from raylm.optim.registry import OPTIMIZERS
-from tests.e2e.documentation import read_commands, read_files
+from tests.e2e.documentation import ROOT, read_commands, read_files
 from tests.e2e.lmflow import test_inference, test_training
 from tests.e2e.lmflow.folder import PAGE
 from tests.e2e.lmflow.readme import OPTIONS, SCRIPTS, TEMPLATES, TOPICS, read_optimizers
@@ -31,6 +31,11 @@ NOT_RUN = {
     "FlashAttention": "needs a GPU",
 }
 """The commands that no test of this folder runs, with the reason."""
+TESTED_ELSEWHERE = {
+    "run_chatbot.sh": "serving/test_server.py::test_chatting_in_the_terminal",
+    "chatbot_gradio.py": "serving/lora/test_server.py::test_an_adapter_generates_like_the_merged_model",
+}
+"""Commands that would each start another server, and the test that runs their feature on a shared one."""
 
 
 def list_covered() -> set[str]:
@@ -41,10 +46,10 @@ def list_covered() -> set[str]:
 
 
 def find_untested(page: Path) -> list[str]:
-    """Returns the commands that are neither run nor in NOT_RUN. Of several with one name, only the last is run."""
+    """Returns the commands that have neither a test nor a reason. Of several with one name, only the last is run."""
     commands = read_commands(page)
     lines = {command.comment: command.line for command in commands}
-    tested = [lines[name] for name in list_covered() | set(NOT_RUN)]
+    tested = [lines[name] for name in list_covered() | set(NOT_RUN) | set(TESTED_ELSEWHERE)]
     inline = re.findall(r"`(raylm [^`]+)`", page.read_text())
     untested = [command.line for command in commands if command.line not in tested]
     return untested + [text for text in inline if not any(line.startswith(text) for line in tested)]
@@ -58,8 +63,14 @@ def list_settings() -> list[str]:
 
 def test_each_command_is_run_or_has_a_reason() -> None:
     assert find_untested(PAGE) == []
-    assert not list_covered() & set(NOT_RUN)
+    assert not list_covered() & {*NOT_RUN, *TESTED_ELSEWHERE}
     assert set(re.findall(r"^```(\w+)", TEXT, re.MULTILINE)) == {"bash", "yaml", "jinja"}
+
+
+@pytest.mark.parametrize("command", TESTED_ELSEWHERE)
+def test_a_feature_that_is_tested_elsewhere_still_has_its_test(command: str) -> None:
+    file, name = TESTED_ELSEWHERE[command].split("::")
+    assert f"def {name}(" in (ROOT / "tests" / file).read_text()
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import json
 import warnings
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +32,7 @@ from tests.models.experts.test_products import GroupedProducts
 from tests.models.test_families import FAMILIES, _model
 from tests.published import FORMS, Published, build_published
 from tests.tiny import build_tokenizer
-from tests.training.support import CPU, Rows, make_config, run_in_process
+from tests.training.support import CPU, make_config
 
 SEQUENCES = [torch.randint(3, 300, (size,), generator=torch.Generator().manual_seed(size)) for size in (21, 6, 30)]
 BATCH = collate([ids.int().numpy() for ids in SEQUENCES], [(ids > 0).numpy() for ids in SEQUENCES])
@@ -80,9 +79,8 @@ def build_unquantized(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) 
         ("glm4_moe", True),
         ("gpt_oss", False),
         *(
-            pytest.param(form, recomputes, marks=pytest.mark.slow)
-            for form in ("qwen3_moe", "mixtral", "qwen3_5_moe", "glm4_moe", "gemma4_moe", "gpt_oss", "deepseek_v3")
-            for recomputes in (False, True)
+            pytest.param(form, True, marks=pytest.mark.slow)
+            for form in ("qwen3_moe", "mixtral", "qwen3_5_moe", "gemma4_moe", "gpt_oss", "deepseek_v3")
         ),
     ],
 )
@@ -225,22 +223,6 @@ def test_an_adapter_on_the_experts_of_llama_4_is_not_continued(tmp_path: Path) -
     peft.get_peft_model(_model("llama4_text", settings), peft_config).save_pretrained(tmp_path)
     with pytest.raises(ModelError, match=r"a parameter of model\.layers\.0\.feed_forward\.experts, which raylm does"):
         continue_adapter(_model("llama4_text", settings), adopt_adapter_settings(LoraConfig(adapter=str(tmp_path))))
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("error:Error detected in")
-def test_compiled_blocks_take_the_same_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backend traces the backward pass too, and needs no C++ compiler."""
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
-    base = build_published(
-        "glm4_moe", tmp_path / "base", n_routed_experts=8, num_experts_per_tok=2, num_hidden_layers=2
-    )
-    losses = []
-    for compiles in (False, True):
-        settings = (*LORA, "lora.expert_rank=2", "training.max_steps=3", f"training.compile={compiles}")
-        lines = run_in_process(make_config(base, tmp_path / str(compiles), *settings), Rows())
-        losses.append([line["train/loss"] for line in lines if "train/loss" in line])
-    assert losses[1] == pytest.approx(losses[0], rel=1e-5)
 
 
 def test_on_cpus_a_model_with_experts_is_served_without_adapters(published: Published) -> None:

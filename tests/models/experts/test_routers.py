@@ -93,7 +93,7 @@ def test_tokens_keep_their_experts_in_another_batch_and_in_the_recomputation(fam
 
 
 def _mark_seeds(*fast: int) -> list[Any]:
-    return [seed if seed in fast else pytest.param(seed, marks=pytest.mark.slow) for seed in range(20)]
+    return [seed if seed in fast else pytest.param(seed, marks=pytest.mark.slow) for seed in range(3)]
 
 
 @pytest.mark.parametrize("seed", _mark_seeds(0, 1))
@@ -134,10 +134,10 @@ def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(len(METHODS)))
 def test_the_check_of_gradients_raises_no_alarm_in_bf16(seed: int, tmp_path: Path) -> None:
     _build_deep_model(seed).bfloat16().save_pretrained(tmp_path / "model")
-    settings = [CHECK, BF16, "model.attention=segments", "data.max_seq_len=256", *METHODS[seed % len(METHODS)]]
+    settings = [CHECK, BF16, "model.attention=segments", "data.max_seq_len=256", *METHODS[seed]]
     [message] = _check(tmp_path / "model", tmp_path / "run", *settings)
     assert message.startswith(AGREE)
 

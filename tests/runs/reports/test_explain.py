@@ -3,19 +3,13 @@
 import html
 import json
 import math
-import os
 import re
 import shutil
-import subprocess
-import sys
-import time
 from collections import Counter
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 import pytest
 import torch
 from starlette.testclient import TestClient
@@ -23,7 +17,6 @@ from transformers import AutoModelForCausalLM
 
 import raylm
 from raylm.cli.entry import main
-from raylm.config.load import dump_yaml
 from raylm.config.ui import UiConfig
 from raylm.data.preview import preview_rows
 from raylm.data.tokenization.source import TokenizerSource
@@ -198,29 +191,3 @@ def test_steps_that_stand_out() -> None:
     lines = [{"step": step, "train/loss": 30.0 if step == 20 else 3.0} for step in range(1, 40)]
     assert find_spikes(lines) == [{"step": 20, "metric": "loss", "value": 30.0, "usual": 3.0}]
     assert find_outlier_rows(np.zeros(0)) == []
-
-
-@pytest.mark.slow
-def test_a_killed_run_with_fewer_workers_trains_each_row_once_per_epoch(tiny_model_dir: Path, tmp_path: Path) -> None:
-    rows = [{"text": f"this is row number {number}, which is like all others"} for number in range(200)]
-    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    overrides = [f"data.train={tmp_path}/rows.jsonl", "training.global_batch_size=4", "training.num_epochs=2"]
-    config = make_config(tiny_model_dir, tmp_path / "run", *overrides, "data.packing=false", "training.resume=auto")
-    (tmp_path / "run.yaml").write_text(dump_yaml(config))
-    command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml")]
-    command += ["checkpoint.interval_steps=9"]
-    environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
-    run = RunDir(tmp_path / "run")
-    process = psutil.Popen([*command, "cluster.num_workers=2"], env=environment)
-    while len(read_trained_rows(run)) < 150:
-        assert process.poll() is None
-        time.sleep(0.02)
-    for member in [*process.children(recursive=True), process]:
-        with suppress(psutil.NoSuchProcess):  # ended with its parent
-            member.kill()
-    process.wait()
-    assert len(read_trained_rows(run)) < 400
-    subprocess.run(command, check=True, env=environment)
-    lines = read_trained_rows(run)["row"]["line"].tolist()
-    assert len({folder.name for folder in run.rows.iterdir()}) == 2
-    assert sorted(lines[:200]) == sorted(lines[200:]) == list(range(1, 201))

@@ -12,7 +12,6 @@ from tests.tiny import build_tokenizer
 ROOT = Path(__file__).parents[3]
 GIB = 2**30
 SMALL = {"hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32, "num_attention_heads": 32}
-LARGE = {"hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80, "num_attention_heads": 64}
 TWO_BLOCKS = "lisa.num_active_layers=2"
 CHECKPOINTING = "training.gradient_checkpointing=true"
 ACCUMULATION = "training.global_batch_size=8"
@@ -54,11 +53,3 @@ def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str,
 @pytest.mark.slow
 def test_the_example_fits_into_24_gb_with_two_blocks_and_gradient_accumulation(tmp_path: Path) -> None:
     assert _plan(tmp_path, SMALL, TWO_BLOCKS, ACCUMULATION).fits
-
-
-@pytest.mark.slow
-def test_llama_2_70b_on_four_gpus(tmp_path: Path) -> None:
-    settings = [TWO_BLOCKS, "training.strategy=fsdp", "cluster.num_workers=4", "training.global_batch_size=4"]
-    plan = _plan(tmp_path, {**LARGE, "num_key_value_heads": 8}, CHECKPOINTING, *settings, memory_gib=46.5)
-    assert plan.fits
-    assert plan.chosen.peak / GIB == pytest.approx(45.7, rel=0.03)

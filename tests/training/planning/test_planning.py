@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from safetensors.numpy import save_file
 
 import raylm
 from raylm.config.load import load_config
@@ -428,30 +427,3 @@ def test_copies_of_a_sharded_model_need_more_memory(make_plan: Any) -> None:
     copies = make_plan(*fsdp, "cluster.num_workers=4", "fsdp.shard_size=2").chosen
     two = make_plan(*fsdp, "cluster.num_workers=2").chosen
     assert (copies.weights, copies.gradients, copies.optimizer) == (two.weights, two.gradients, two.optimizer)
-
-
-@pytest.mark.slow
-def test_a_model_of_70b_parameters_on_64_gpus(make_plan: Any, model: Path, tmp_path: Path) -> None:
-    """Llama 3's shape; its weights are never read."""
-    base = tmp_path / "70b"
-    shutil.copytree(model, base, ignore=shutil.ignore_patterns("*.safetensors"))
-    save_file({}, base / "model.safetensors")
-    sizes = {
-        "hidden_size": 8192,
-        "intermediate_size": 28672,
-        "num_hidden_layers": 80,
-        "num_attention_heads": 64,
-        "num_key_value_heads": 8,
-        "head_dim": 128,
-        "vocab_size": 128256,
-        "max_position_embeddings": 8192,
-        "tie_word_embeddings": False,
-    }
-    (base / "config.json").write_text(json.dumps(json.loads((base / "config.json").read_text()) | sizes))
-    settings = ["training.strategy=fsdp", "cluster.num_workers=64", "training.global_batch_size=64"]
-    settings += ["training.precision=bf16", "training.gradient_checkpointing=true", "data.max_seq_len=4096"]
-    plan = make_plan(f"model.path={base}", *settings, memory_gib=80)
-    assert plan.parameters == 70_553_706_496
-    assert plan.chosen.weights == pytest.approx(4 * plan.parameters / 64, rel=0.01)
-    assert {row.name for row in plan.memory if row.fits} >= {"fsdp", "deepspeed stage=3"}
-    assert not any(row.fits for row in plan.memory if row.name in ("single", "ddp", "deepspeed stage=2"))

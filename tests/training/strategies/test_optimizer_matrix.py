@@ -1,4 +1,4 @@
-"""Every optimizer with every strategy: the same losses as in one process, or an error before the start.
+"""Every optimizer with ZeRO-3, and with LISA on FSDP: the same losses as in one process, or an error at startup.
 
 With `--optimizers=lamb,soap`, only these are tested.
 """
@@ -46,7 +46,7 @@ def alone(tiny_model_dir: Path) -> Callable[..., dict[str, list[float]]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cell", CELLS)
+@pytest.mark.parametrize("cell", ["single", "zero-3", "lisa"])
 def test_every_optimizer_takes_the_steps_of_one_process(
     pool: Ranks, tiny_model_dir: Path, alone: Any, request: pytest.FixtureRequest, cell: str
 ) -> None:

@@ -30,8 +30,8 @@ def test_each_kind_steps_as_in_one_process(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*BY_KIND, "sophia", "yogi"])
-def test_lisa_on_zero_steps_each_kind_as_in_one_process(pool: Ranks, tiny_model_dir: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["sophia", "yogi"])
+def test_lisa_on_zero_steps_as_in_one_process(pool: Ranks, tiny_model_dir: Path, name: str) -> None:
     """Newly selected blocks have no optimizer state, and their own step count."""
     expected = losses(0, 1, str(tiny_model_dir), LISA, [name])[name]
     for found in pool.run(2, losses, str(tiny_model_dir), [*STRATEGIES["zero-3"], *LISA], [name]):

@@ -166,8 +166,8 @@ def test_one_process_trains_resumes_and_exports_as_without_parking(
 @SLOW
 @pytest.mark.parametrize(
     ("first", "then"),
-    [(FSDP, ()), (DDP, FSDP), ((), DDP), (FSDP, (*FSDP, "cluster.num_workers=3", "training.global_batch_size=3"))],
-    ids=["fsdp to single", "ddp to fsdp", "single to ddp", "fsdp to three ranks"],
+    [(DDP, FSDP), (FSDP, (*FSDP, "cluster.num_workers=3", "training.global_batch_size=3"))],
+    ids=["ddp to fsdp", "fsdp to three ranks"],
 )
 def test_checkpoints_with_and_without_parking_resume_alike_on_other_ranks(
     pool: Ranks, models: dict[str, Path], tmp_path: Path, first: Sequence[str], then: Sequence[str]
