@@ -43,8 +43,6 @@ def read_snippets(page: Path) -> list[str]:
     return re.findall(r"```python\n(?!# [\w.]+\n)(.*?)```", page.read_text(), re.DOTALL)
 
 
-def shorten(text: str) -> str:
-    """Returns a configuration or command with the tiny model, two trials, and two steps in place of ten or more."""
-    text = text.replace(HUB_MODEL, MODEL)
-    text = re.sub(r"(\btrials(?:: |=))\d+", r"\g<1>2", text)
-    return re.sub(r"max_steps: \d\d+", "max_steps: 2", text)
+def use_tiny_model(text: str) -> str:
+    """Returns a configuration or command with the tiny model."""
+    return text.replace(HUB_MODEL, MODEL)

@@ -1,5 +1,6 @@
 """Helpers for tests of sweeps: a sweep of a tiny model as a file, and its driver as a process."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -7,8 +8,7 @@ from typing import Any
 
 import yaml
 
-from tests.integration.drivers import ROOT, result_of
-
+ROOT = Path(__file__).parents[2]
 _SWEEP = ("-m", "raylm.cli", "sweep")
 
 
@@ -45,4 +45,7 @@ def sweep_process(*arguments: str, **options: Any) -> "subprocess.Popen[str]":
 
 def finished(*arguments: str) -> dict[str, Any]:
     """Runs `raylm sweep` and returns its JSON output."""
-    return result_of(*_SWEEP, *arguments, "--json", timeout_s=560)
+    command = [sys.executable, *_SWEEP, *arguments, "--json"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=560)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return dict(json.loads(done.stdout.splitlines()[-1]))

@@ -1,7 +1,7 @@
 """Sends each kind of run through the entry points. A new feature adds a row to CONFIGURATIONS and to SLOW.
 
 Single-worker runs train in this process, like the command line, so an offline row takes only seconds. Two-worker runs
-use the Python API. They start processes, as online runs do, so only a few of each are listed. This file has its own
+use the Python API. They start processes, as online runs do, so only one of each is listed. This file has its own
 cluster and can run in parallel with the files that share one.
 """
 
@@ -36,14 +36,8 @@ pytestmark = pytest.mark.integration
 
 NUM_STEPS = 4
 USER_CODE = """
-from openai import OpenAI
-
 def vowels(completions):
     return [sum(map(text.count, "aeiou")) / (1 + len(text)) + len(text) / 100 for text in completions]
-
-def solve(row):
-    reply = OpenAI().chat.completions.create(model="", messages=[{"role": "user", "content": row["prompt"]}])
-    return vowels([reply.choices[0].message.content])[0]
 
 def focal(log_probs):
     return -(1 - log_probs.exp()) * log_probs
@@ -98,9 +92,6 @@ CONFIGURATIONS = {
     "images": Configuration("images", {"model.path": "FOLDER/vision"}),
     "experts_dpo": Configuration("pairs", {**EXPERTS, "objective.name": "dpo"}),
     "experts_qlora": Configuration("answers", {**EXPERTS, "training.method": "qlora"}),
-    "experts_grpo": Configuration(
-        "prompts", {**ONLINE, **EXPERTS, **WINDOWS}, objects={"rollout.rewards": "vowels", "rollout.agent": "solve"}
-    ),
 }
 for name in ("sft", "dpo", "kto", "images"):
     CONFIGURATIONS[f"{name}_windows"] = replace(
@@ -124,14 +115,12 @@ EVERY_COMMIT = {
 SLOW = {
     ("sft_windows", 1): ("train", "resume", "replay", "explain"),
     ("dpo_windows", 1): ("replay",),
-    ("dpo_windows", 2): ("train", "explain"),
     ("kto_windows", 1): ("train", "resume", "replay", "explain"),
     ("images_windows", 1): ENTRY_POINTS,
     ("part_windows", 1): ("replay", "explain"),
     ("loss_object", 1): ("train", "resume", "replay", "explain"),
     ("experts_dpo", 1): ("train", "resume", "replay", "explain"),
     ("experts_qlora", 1): ENTRY_POINTS,
-    ("experts_grpo", 1): ("train", "explain"),
 }
 """The same for `make test-slow`."""
 

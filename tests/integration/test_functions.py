@@ -1,13 +1,17 @@
 """Functions of a notebook in real workers: they train and resume, and no file contains them."""
 
+import json
 import os
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raylm
+from raylm.config.rollout import RolloutConfig
 from raylm.errors import CheckpointError, ConfigError
+from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 from raylm.runs.attempts import read_attempts
 from tests import in_driver
 from tests.conftest import PAIRS
@@ -67,3 +71,14 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     assert "the code of training.callbacks" not in caplog.text
     assert [attempt.first_step for attempt in read_attempts(run)] == [0, 1]
     assert find_files_with(run, MARKER) == []
+
+
+def test_rewards_of_a_notebook_run_in_actors() -> None:
+    cell = "import functools, os\nlength = functools.cache(lambda text: len(text))"
+    rewards = "rewards = [lambda completions: map(length, completions), lambda completions: [os.getpid()]]"
+    group = RolloutGroup(json.dumps({"prompt": "hello", "columns": {}}), ["four"])
+    with closing(CombinedRewards(RolloutConfig(rewards=run_cells(cell, rewards)["rewards"]))) as scorer:
+        ((scored,),) = scorer.score([group])
+    length, process = scored.by_source
+    assert length == 4
+    assert 0 < process != os.getpid()

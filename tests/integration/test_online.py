@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -244,7 +243,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: d
     answered = complete_lines()
     digests = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
     assert digests
-    subprocess.run(command, check=True, env=environment)
+    in_driver.train(tmp_path / "run.yaml", ["training.resume=auto"])
     assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
     recorded = [row["completion_ids"] for row in rows]

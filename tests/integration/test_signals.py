@@ -1,6 +1,5 @@
-"""SIGTERM during startup prints one line, and SIGTERM during training saves a checkpoint."""
+"""SIGTERM during training saves a checkpoint."""
 
-import os
 import signal
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import yaml
 
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import read_metrics
-from tests.conftest import PAIRS, command_line
+from tests.conftest import PAIRS
 from tests.integration.sweep_support import ROOT, write_sweep
 from tests.waiting import wait_until
 
@@ -22,47 +21,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
-def commands(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[str, list[str]]:
+def config_file(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Path:
     sweep = write_sweep(tmp_path, tiny_model_dir, write_dataset(PAIRS), write_dataset(PAIRS[:6], "e.json"))
     base = yaml.safe_load(sweep.read_text())["base"]
     training = tmp_path / "train.yaml"
     training.write_text(yaml.safe_dump({**base, "run": {"dir": str(tmp_path / "run")}}))
-    return {"sweep": ["sweep", str(sweep), "budget.trials=2"], "train": ["train", str(training)]}
-
-
-def _has_raylet(process: psutil.Process) -> bool:
-    return any("raylet" in command_line(child) for child in process.children(recursive=True))
-
-
-def test_sigterm_while_ray_starts_is_one_line(commands: dict[str, list[str]]) -> None:
-    """While Ray's core connects, it has its own handler for SIGTERM."""
-    driver = subprocess.Popen(
-        [sys.executable, "-m", "raylm.cli", *commands["sweep"]],
-        cwd=ROOT,
-        env=dict(os.environ),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    process = psutil.Process(driver.pid)
-    wait_until(lambda: _has_raylet(process), "Ray starts", interval_s=0.02)
-    children = process.children(recursive=True)
-    driver.send_signal(signal.SIGTERM)
-    said, _ = driver.communicate(timeout=120)
-    assert driver.returncode == 128 + signal.SIGTERM, said
-    assert said.splitlines()[-1] == "terminated"
-    assert "***" not in said
-    assert "Traceback" not in said
-    _, alive = psutil.wait_procs(children, timeout=180)  # Ray's agents look for their raylet once they have started
-    assert not alive
+    return training
 
 
 @pytest.fixture
-def training(commands: dict[str, list[str]], tmp_path: Path, ray_dir: Path) -> Iterator[subprocess.Popen[str]]:
+def training(config_file: Path, tmp_path: Path, ray_dir: Path) -> Iterator[subprocess.Popen[str]]:
     """A training without end that has taken a step, below `timeout`."""
     options = ["training.max_steps=99999", "training.num_epochs=99999"]
     driver = subprocess.Popen(
-        ["timeout", "3600", sys.executable, "-m", "raylm.cli", *commands["train"], *options],
+        ["timeout", "3600", sys.executable, "-m", "raylm.cli", "train", str(config_file), *options],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -1,20 +1,17 @@
-"""Sweeps that are killed or stop trials early. Run by `make test-slow`."""
+"""A sweep that is killed and resumed. Run by `make test-slow`."""
 
 import json
 import signal
-import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 import yaml
 
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
-from tests.conftest import PAIRS, command_line
+from tests.conftest import PAIRS
 from tests.integration.sweep_support import finished, sweep_process, write_sweep
 from tests.waiting import wait_until
 
@@ -76,37 +73,3 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
             line["step"] for line in read_metrics(folder / "trials" / f"{trial.number:04d}") if "train/loss" in line
         ]
         assert steps == list(range(1, 13))
-
-
-def test_asha_stops_what_lags_behind_and_frees_its_processes(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
-    """The workers of stopped trials have ended before the next trials run."""
-    file = sweep_file(
-        search="grid",
-        seed=5,  # the best comes first
-        space={"optimizer.learning_rate": {"choice": [1e-2, 1e-7, 2e-7, 3e-7]}},
-        scheduler={"name": "asha", "reduction_factor": 2, "grace_percent": 25},
-    )
-    driver = sweep_process(str(file), "--json", stderr=subprocess.DEVNULL)
-    seen = set[psutil.Process]()
-    most = 0
-    while driver.poll() is None:
-        children = psutil.Process(driver.pid).children(recursive=True)
-        seen |= set(children)
-        most = max(most, sum("RayTrainWorker" in command_line(child) for child in children))
-        time.sleep(0.5)
-    assert driver.stdout is not None
-    result = json.loads(driver.stdout.read().splitlines()[-1])
-    state = read_journal(tmp_path / "sweep")
-    assert result["best"] == 0
-    assert 1 <= most <= 3  # two at a time, and one on its way out
-    assert state.trials[0].state == "finished"
-    stopped = [trial for trial in state.trials.values() if trial.state == "stopped"]
-    assert len(stopped) >= 2
-    for trial in stopped:
-        last = trial.last
-        assert last is not None
-        assert last.step < 12
-        taken = [line["step"] for line in read_metrics(tmp_path / "sweep" / "trials" / f"{trial.number:04d}")]
-        assert max(taken) <= last.step + 1  # held there until the decision, which costs one step
-    _, alive = psutil.wait_procs(list(seen), timeout=180)
-    assert not alive

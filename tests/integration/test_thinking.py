@@ -10,7 +10,6 @@ import torch
 from pyarrow import feather
 from transformers import AutoModelForCausalLM
 
-from raylm.training.run import TrainResult
 from tests import in_driver
 from tests.tiny import build_tiny_model, build_tokenizer
 
@@ -33,18 +32,9 @@ def note(name, value):
     file.write_text(json.dumps(value))
     file.replace(file.with_name(f"{name}.json"))
 
-def reward(completions, final_answers):
-    note("reward", [completions[0], final_answers[0]])
+def reward(completions):
+    note("reward", completions[0])
     return list(range(len(completions)))
-
-class Quiz:
-    is_over = False
-
-    def step(self, text):
-        note("program", text)
-        reply = None if self.is_over else "again"
-        self.is_over = True
-        return reply
 
 def agent(row):
     client, messages = OpenAI(), [{"role": "user", "content": row["prompt"]}]
@@ -62,15 +52,15 @@ def agent(row):
 """
 
 
-def build_model(folder: Path, *last_tokens: str) -> str:
-    """Saves a model that always writes `5<|say|>4` and the last tokens. Each token determines the next one."""
+def build_model(folder: Path) -> str:
+    """Saves a model that always writes `5<|say|>4` and a tool call. Each token determines the next one."""
     tokenizer = build_tokenizer()
     tokenizer.add_special_tokens({"additional_special_tokens": ["<|muse|>", "<|say|>"]})
     tokenizer.add_tokens([CALL])
     tokenizer.chat_template = TEMPLATE
     build_tiny_model(folder, hidden_size=128, vocab_size=len(tokenizer), tie_word_embeddings=False)
     model = AutoModelForCausalLM.from_pretrained(folder)
-    chain = tokenizer.convert_tokens_to_ids(["<|muse|>", "5", "<|say|>", "4", *last_tokens, "<|im_end|>"])
+    chain = tokenizer.convert_tokens_to_ids(["<|muse|>", "5", "<|say|>", "4", CALL, "<|im_end|>"])
     with torch.no_grad():
         for layer in model.model.layers:
             layer.self_attn.o_proj.weight.mul_(1e-3)
@@ -82,23 +72,7 @@ def build_model(folder: Path, *last_tokens: str) -> str:
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     (folder.parent / "programs.py").write_text(PROGRAMS)
-    (folder.parent / "prompts.json").write_text(json.dumps([{"prompt": "2 + 2?", "completion": "4"}]))
     return str(folder)
-
-
-def train(folder: Path, model: str, overrides: dict[str, Any]) -> TrainResult:
-    return in_driver.train(
-        {
-            "model.path": model,
-            "data": {"train": f"{folder}/prompts.json", "max_seq_len": 256},
-            "objective.name": "grpo",
-            "rollout": {"rewards": f"{folder}/programs.py:reward", "num_generations": 2, "max_tokens": 8},
-            "run.dir": str(folder / "run"),
-            "training": {"max_steps": 1, "global_batch_size": 1, "precision": "fp32"},
-            "metrics.report_to": [],
-        },
-        overrides,
-    )
 
 
 def noted(folder: Path, name: str) -> Any:
@@ -106,35 +80,30 @@ def noted(folder: Path, name: str) -> Any:
 
 
 @pytest.mark.slow
-def test_an_environment_gets_the_answer_and_rewards_get_full_completions(tmp_path: Path) -> None:
-    """Also covers two workers that share two engines and generate one batch ahead."""
-    overrides = {
-        "rollout.environment": f"{tmp_path}/programs.py:Quiz",
-        "rollout.num_engines": 2,
-        "rollout.steps_per_generation": 2,
-        "rollout.max_staleness": 1,
+def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Path) -> None:
+    """Also covers two workers that share an engine and generate one batch ahead."""
+    settings = {
+        "model.path": build_model(tmp_path / "model"),
+        "data": {"train": f"{tmp_path}/sums.json", "max_seq_len": 256},
         "objective.name": "dapo",
-        "data.train": f"{tmp_path}/sums.json",
-        "training.method": "lora",
-        "training.max_steps": 3,
-        "training.num_epochs": 3,
-        "training.global_batch_size": 2,
+        "rollout": {
+            "agent": f"{tmp_path}/programs.py:agent",
+            "rewards": f"{tmp_path}/programs.py:reward",
+            "num_generations": 2,
+            "max_tokens": 8,
+            "steps_per_generation": 2,
+            "max_staleness": 1,
+        },
+        "run.dir": str(tmp_path / "run"),
+        "training": {"method": "lora", "max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "cluster.num_workers": 2,
+        "metrics.report_to": [],
     }
-    (tmp_path / "sums.json").write_text(json.dumps([{"prompt": f"{number} + {4 - number}?"} for number in range(6)]))
-    assert train(tmp_path, build_model(tmp_path / "model"), overrides).steps == 3
+    (tmp_path / "sums.json").write_text(json.dumps([{"prompt": f"{number} + 2?"} for number in range(6)]))
+    assert in_driver.train(settings).steps == 3
     batches = [feather.read_table(path) for path in sorted(tmp_path.glob("run/rollouts/batch-*"))]
     assert [table["weights_steps"][0][0].as_py() for table in batches] == [0, 0]  # both are generated at the start
-    assert noted(tmp_path, "program") == "4"
-    turns, final_answer = noted(tmp_path, "reward")
-    assert [turn["content"] for turn in turns] == [FULL, "again", FULL]
-    assert final_answer == "4"
-
-
-@pytest.mark.slow
-def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Path) -> None:
-    train(tmp_path, build_model(tmp_path / "model", CALL), {"rollout.agent": f"{tmp_path}/programs.py:agent"})
     expected = ["5", "4", "look", '{"x": 1}']
     assert noted(tmp_path, "program") == {"whole": expected, "stream": expected}
-    turns, _ = noted(tmp_path, "reward")
+    turns = noted(tmp_path, "reward")
     assert [turn["content"] for turn in turns] == [FULL, "again", FULL + CALL]

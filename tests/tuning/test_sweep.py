@@ -39,16 +39,23 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
 
 
 @pytest.mark.slow
-def test_a_sweep_with_a_failing_trial_keeps_the_best_model(settings: dict[str, Any], ray_cluster: Any) -> None:
+def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
+    settings: dict[str, Any], ray_cluster: Any
+) -> None:
     """The best report and its checkpoint are kept. No actor or placement group is left."""
+    settings["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
+    settings["max_concurrent_trials"] = 1  # the best trial reaches the rung first
+    settings["base"]["training"]["max_steps"] = 8
     result = raylm.sweep(settings)
     sweep = Path(result.sweep_dir)
-    assert result.states == {"finished": 2, "failed": 1}
+    assert result.states == {"finished": 1, "failed": 1, "stopped": 1}
     assert not result.interrupted
     state = read_journal(sweep)
     failed = state.trials[1]
     assert failed.settings == {"optimizer.learning_rate": 1e30}
     assert "the gradient norm nan; the weights were not updated" in failed.reason
+    assert state.trials[2].reports[-1].step == 4
+    assert max(line["step"] for line in read_metrics(sweep / "trials/0002")) <= 5  # the decision costs one step
     evaluations = {
         number: {
             line["step"]: line["eval/loss"]
@@ -59,9 +66,7 @@ def test_a_sweep_with_a_failing_trial_keeps_the_best_model(settings: dict[str, A
     }
     value, number, step = min((loss, n, s) for n, found in evaluations.items() for s, loss in found.items())
     assert (result.best, result.step, result.value) == (number, step, value)
-    assert {s: report.value for s in (1, 2, 3, 4) for report in state.trials[0].reports if report.step == s} == (
-        evaluations[0]
-    )
+    assert {report.step: report.value for report in state.trials[0].reports} == evaluations[0]
     assert result.checkpoint is not None
     meta = read_meta(Path(result.checkpoint))
     assert meta.step == step
@@ -75,7 +80,7 @@ def test_a_sweep_with_a_failing_trial_keeps_the_best_model(settings: dict[str, A
         assert "tokenizing" not in [event["phase"] for event in read_events(folder)]
     rows = list(csv.DictReader(Path(result.results).read_text().splitlines()))
     assert rows[0]["trial"] == "0"
-    assert {row["state"] for row in rows} == {"finished", "failed"}
+    assert {row["state"] for row in rows} == {"finished", "failed", "stopped"}
     _check_cleanup(ray_cluster)
     with pytest.raises(RunDirError, match=r"contains another sweep.*--resume"):
         raylm.sweep(settings)
