@@ -270,3 +270,7 @@ CHECKS = (check_train, check_resume, check_replay, check_explain, check_evaluate
 @pytest.mark.parametrize(("name", "num_workers", "entry_point"), CELLS)
 def test_cell(find_case: Any, name: str, num_workers: int, entry_point: str, tmp_path: Path) -> None:
     CHECKS[ENTRY_POINTS.index(entry_point)](find_case(name, num_workers), tmp_path)
+
+
+def test_every_configuration_has_a_cell() -> None:
+    assert {name for name, _ in EVERY_COMMIT | SLOW} == set(CONFIGURATIONS)
