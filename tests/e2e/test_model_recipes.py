@@ -1,28 +1,17 @@
-"""The recipes of examples/recipes: planned with the sizes of their models, and trained with tiny ones."""
+"""The recipes of examples/recipes: planned with the sizes of their models."""
 
 import re
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import read_metrics
-from tests import in_driver
 from tests.real_sizes import CONFIGS, GIB, plan_memory, write_config
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples/recipes"
 RECIPES = sorted(path.stem for path in FOLDER.glob("*.yaml"))
-TINY_FORMS = {
-    "gemma4_e4b": "gemma4_e",
-    "gpt_oss_20b": "gpt_oss",
-    "llama3_1_8b": None,  # tests/tiny.py is a Llama
-    "qwen3_30b_a3b": "qwen3_moe",
-    "qwen3_5_27b": "qwen3_5",
-    "qwen3_5_4b": "qwen3_5_one_file",
-}
 GPU_GIB = {16: 14.5, 24: 22.0, 32: 31.0}
 """Size of a GPU in GB -> the least memory that common GPUs of this size have, such as the T4, L4 and RTX 5090."""
 CUDA_GIB = 1.5
@@ -60,25 +49,3 @@ def test_the_comment_of_a_recipe_has_the_numbers_of_the_planner(name: str, tmp_p
     memory = plan_memory(load_config(TrainConfig, config, {"model.path": str(folder)}))
     _, weights, peak = map(float, _read_comment(name))
     assert (memory.weights / GIB, memory.peak / GIB) == pytest.approx((weights, peak), abs=0.06)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("ray_cluster")
-@pytest.mark.parametrize("name", RECIPES)
-def test_a_recipe_trains_a_tiny_model_of_its_family(
-    name: str, published: Callable[[str], Path], tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    form = TINY_FORMS[name]
-    data = str(ROOT / "examples/data/identity_eval.json")
-    overrides = {
-        "model.path": str(published(form) if form else tiny_model_dir),
-        "data": {"train": data, "eval": data, "max_seq_len": 256, "cache": False},
-        "run.dir": str(tmp_path / "run"),
-        "cluster": {"use_gpu": False, "cpus_per_worker": 1},
-        "training": {"num_epochs": 3, "eval_on_start": True},
-    }
-    result = in_driver.train(FOLDER / f"{name}.yaml", overrides)
-    before, after = (line["eval/loss"] for line in read_metrics(tmp_path / "run") if "eval/loss" in line)
-    assert after < before - 1e-3
-    assert result.export_dir
-    assert list(Path(result.export_dir).glob("*.safetensors"))

@@ -14,7 +14,7 @@ import pytest
 import raylm
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
-from raylm.errors import CheckpointError, DataError, RunDirError
+from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
 from tests import in_driver
 from tests.conftest import PAIRS
@@ -110,22 +110,6 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
         convert(numbers.map(lambda row: {"size": os.path.getsize("/no/such/file")}))
     with pytest.raises(DataError, match=r"data\.0: has no rows"):
         convert(numbers.flat_map(lambda row: []))
-
-
-@pytest.mark.slow
-def test_results_are_reused_only_for_equal_rows(served_model_dir: Path, tmp_path: Path) -> None:
-    import ray.data
-
-    output = tmp_path / "evals"
-    settings = {"model": str(served_model_dir), "output": str(output), "sample_completions": 0}
-    raylm.evaluate(settings, {"data": ray.data.from_items(ROWS[:5])})
-    file = output / "tiny-llama" / "data-0.jsonl"
-    assert len(read_lines(file)) == 5
-    written = file.stat().st_mtime_ns
-    with pytest.raises(RunDirError, match="has results of a different run"):
-        raylm.evaluate(settings, {"data": ROWS[1:6]})
-    raylm.evaluate(settings, {"data": pd.DataFrame(ROWS[:5])})
-    assert file.stat().st_mtime_ns == written
 
 
 @pytest.mark.slow

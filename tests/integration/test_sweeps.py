@@ -38,7 +38,9 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     """The sweep has the requested number of trials. Ended trials do not run again, and others continue from
     their checkpoints. Its paths are relative, and it is resumed from another folder."""
     space = {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}, "optimizer.max_grad_norm": {"choice": [1.0, 1e9]}}
-    file = sweep_file(search={"name": "optuna", "startup_trials": 2}, budget={"trials": 3}, space=space)
+    file = sweep_file(
+        search={"name": "optuna", "startup_trials": 2}, budget={"trials": 2}, max_concurrent_trials=1, space=space
+    )
     folder = tmp_path / "sweep"
     tree = yaml.safe_load(file.read_text())
     tree["base"]["data"] |= {"train": "data.json", "eval": "e.json"}
@@ -55,13 +57,13 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     driver.wait()
     before = read_journal(folder)
     ended = {number for number, trial in before.trials.items() if trial.has_ended}
-    assert 1 <= len(ended) < 3
+    assert ended == {0}
     result = finished("--resume", str(folder))
-    assert result["states"] == {"finished": 3}
+    assert result["states"] == {"finished": 2}
     after = read_journal(folder)
     assert after.folder == str(tmp_path)
-    assert sorted(after.trials) == [0, 1, 2]
-    assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == 3
+    assert sorted(after.trials) == [0, 1]
+    assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == 2
     for number, trial in before.trials.items():
         assert after.trials[number].settings == trial.settings
         assert after.trials[number].reports[: len(trial.reports)] == trial.reports

@@ -89,9 +89,7 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_steps_do_not_depend_on_workers_resuming_the_feeder_or_the_cache(
-    settings: dict[str, Any], tmp_path: Path
-) -> None:
+def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[str, Any], tmp_path: Path) -> None:
     settings |= {"cluster.cpus_per_worker": 1, "checkpoint": {"interval_steps": 28, "keep_last": 9}}
     settings |= {"training.global_batch_size": 12, "data.max_seq_len": 32}
     with raylm.connect(num_cpus=5):
@@ -106,7 +104,7 @@ def test_steps_do_not_depend_on_workers_resuming_the_feeder_or_the_cache(
         for row in explained:
             assert row.text.startswith(json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"] + "⟦")
 
-        killed = {"run.dir": str(tmp_path / "killed"), "cluster.num_workers": 2, "data.cache": False}
+        killed = {"run.dir": str(tmp_path / "killed"), "data.cache": False}
         raylm.train(settings, killed, callbacks=[KillFeeder(psutil.Process().pid, (1, 7))])
         assert read_steps(tmp_path / "killed") == expected
 

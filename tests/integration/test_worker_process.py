@@ -15,6 +15,7 @@ import raylm
 from raylm.runs.metrics import read_events
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.conftest import PAIRS
+from tests.notebook import run_cells
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -46,11 +47,14 @@ def test_a_run_changes_nothing_of_the_caller_and_reports_its_warnings(
     torch.manual_seed(1234)
     before = random_states()
     callback = Talkative()
+    notebook = run_cells("def loss(log_probs):\n    return log_probs - log_probs.detach() + 7")
+    objects = {"objective.function": notebook["loss"]}
     with caplog.at_level("INFO", "raylm"):
-        result = raylm.train(make_config(tiny_model_dir, tmp_path / "run", *settings), callbacks=[callback])
+        result = raylm.train(make_config(tiny_model_dir, tmp_path / "run", *settings), objects, callbacks=[callback])
     raylm.export(result.run_dir)
     assert random_states() == before
     assert callback.steps == []
+    assert result.metrics["train/loss"] == pytest.approx(7)
     assert result.metrics["my/process"] != os.getpid()
     recorded = [event["warning"] for event in read_events(tmp_path / "run") if "warning" in event]
     last = "UserWarning: a warning of the last rank"

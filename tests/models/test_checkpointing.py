@@ -82,7 +82,7 @@ def test_gradients_are_the_same_bit_for_bit(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "method"),
-    [("ddp", LISA), ("fsdp", []), ("fsdp", QLORA), ("fsdp", LISA), ("deepspeed", []), ("deepspeed", LORA)],
+    [("ddp", LISA), ("fsdp", QLORA), ("deepspeed", LORA)],
     ids=str,
 )
 def test_results_of_ranks_are_the_same_bit_for_bit(

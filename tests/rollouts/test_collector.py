@@ -451,8 +451,6 @@ def test_a_lost_engine_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """tests/integration/test_online.py loses one of vLLM."""
-
     class Engine(RolloutEngine):
         def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
             log_actor_to_events(run_dir, "engine")

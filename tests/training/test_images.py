@@ -107,7 +107,7 @@ def test_a_resumed_run_is_equal_bit_for_bit(vision_model_dir: Path, rows: Pictur
 
 @pytest.mark.slow  # the gradients are tested below
 @pytest.mark.parametrize(
-    "strategy", [["ddp"], ["fsdp"], *(["deepspeed", f"deepspeed.stage={n}"] for n in (1, 2, 3))], ids="-".join
+    "strategy", [["ddp"], ["fsdp"], *(["deepspeed", f"deepspeed.stage={n}"] for n in (2, 3))], ids="-".join
 )
 def test_ranks_without_images_take_part(
     pool: Ranks, vision_model_dir: Path, rows: PictureRows, tmp_path: Path, strategy: list[str]

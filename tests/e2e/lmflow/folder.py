@@ -115,7 +115,7 @@ def _build_models(folder: Path) -> None:
     _forget_special_tokens(folder / GALACTICA)
     _build_model(folder / LLAMA_3, "llama", llama_3, **llama)
     _build_model(folder / LLAMA_2, "llama", base, **llama, initializer_range=0.1)
-    for name in ("Qwen/Qwen1.5-1.8B", "Qwen/Qwen2-0.5B", "Qwen/Qwen2-1.5B"):
+    for name in ("Qwen/Qwen1.5-1.8B", "Qwen/Qwen2-0.5B"):
         _build_model(folder / name, "qwen2", qwen, **llama, initializer_range=0.1)
     set_default_sampling(build_vision_model(folder / VISION_MODEL))
     build_adapter(folder / "output_models/lora", folder / "Qwen/Qwen1.5-1.8B", seed=2)

@@ -2,7 +2,6 @@
 
 import io
 import shlex
-from collections.abc import Callable
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +11,6 @@ import pytest
 from raylm.cli import main
 from tests.e2e.documentation import read_commands
 from tests.e2e.lmflow.folder import PAGE
-from tests.ports import free_port
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -61,10 +59,3 @@ class Shell:
         words = [*shlex.split(COMMANDS[name]), *settings]
         folders = [word.removeprefix("run.dir=") for word in words if word.startswith("run.dir=")]
         return Path(folders[-1])
-
-    def serve(self, name: str, use: Callable[[str], None], *settings: str) -> None:
-        """Runs a server on a free port. Calls `use` with its URL where the command waits for ctrl-c."""
-        port = free_port()
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("raylm.serving.server.Endpoint.wait", lambda endpoint: use(endpoint.url))
-            assert f"served at http://127.0.0.1:{port}/v1" in self.run(name, f"port={port}", *settings)

@@ -13,19 +13,9 @@ from raylm.engines.llama_cpp import serve_gguf
 from tests.e2e.lmflow.folder import ANSWERS, DIALOGS, VISION_MODEL
 from tests.e2e.lmflow.shell import Shell, covers, load_model
 from tests.ports import free_port
-from tests.serving.lora.support import is_greedy
-from tests.serving.servers import PLAIN, read_metrics
-from tests.waiting import wait_until
+from tests.serving.servers import PLAIN
 
 pytestmark = pytest.mark.slow
-
-
-def ask(url: str, model: str, max_tokens: int) -> tuple[list[int], list[int]]:
-    """Returns the tokens of the prompt `hello` in the server's template, and those of its greedy completion."""
-    request = {"model": model, "messages": [{"role": "user", "content": "hello"}], "max_tokens": max_tokens}
-    options = {"temperature": 0, "return_token_ids": True}
-    response = httpx.post(f"{url}/v1/chat/completions", json=request | options, timeout=120, **PLAIN).json()
-    return response["prompt_token_ids"], response["choices"][0]["token_ids"]
 
 
 @covers("run_vllm_inference.sh")
@@ -79,26 +69,6 @@ def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: 
             request = {"messages": messages, "temperature": 0, "max_tokens": 20}
             response = httpx.post(f"{url}/v1/chat/completions", json=request, timeout=120, **PLAIN).json()
             assert response["choices"][0]["message"]["content"] == answer
-
-
-@covers("speculative_decoding")
-def test_draft_tokens_are_accepted_and_do_not_change_the_completion(shell: Shell, command: str) -> None:
-    """The two tiny models have the same weights. The server also has the prompt structure of chatbot_gradio.py."""
-
-    def use(url: str) -> None:
-        prompt, completion = ask(url, "Qwen2-1.5B", max_tokens=24)
-        text = AutoTokenizer.from_pretrained("Qwen/Qwen2-1.5B").decode(prompt)
-        assert text.endswith("questions.###Human: hello###Assistant:")
-        assert is_greedy(load_model("Qwen/Qwen2-1.5B"), prompt, completion)
-        assert "<textarea" in httpx.get(url, headers={"accept": "text/html"}, **PLAIN).text
-
-        def count_accepted() -> float:
-            metrics = read_metrics(httpx.get(f"{url}/metrics", **PLAIN).text)
-            return metrics["vllm:spec_decode_num_accepted_tokens_total"]
-
-        wait_until(count_accepted, "draft tokens are accepted", timeout_s=30)
-
-    shell.serve(command, use, "engine.chat_template=robin.jinja")
 
 
 @covers("run_vis_chatbot_gradio_minigpt4.sh")

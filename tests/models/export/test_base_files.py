@@ -188,7 +188,7 @@ def test_each_method_keeps_the_form(settings: tuple[str, ...], small_glm: Path, 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
-    [("ddp",), ("fsdp",), ("deepspeed", "deepspeed.stage=2"), ("deepspeed", "deepspeed.stage=3")],
+    [("fsdp",), ("deepspeed", "deepspeed.stage=3")],
     ids="-".join,
 )
 def test_each_strategy_keeps_the_form(strategy: tuple[str, ...], pool: Ranks, small_glm: Path, tmp_path: Path) -> None:

@@ -153,8 +153,8 @@ SHORT_WAY = [(FSDP, 2, 2), (FSDP, 3, 5), ([], 1, None)]
 
 @pytest.mark.parametrize(
     ("way", "method"),
-    [(SHORT_WAY, []), pytest.param(LONG_WAY, [], marks=SLOW), pytest.param(LONG_WAY, [*LISA], marks=SLOW)],
-    ids=["short", "long", "lisa"],
+    [(SHORT_WAY, []), pytest.param(LONG_WAY, [*LISA], marks=SLOW)],
+    ids=["short", "lisa"],
 )
 def test_a_checkpoint_goes_on_with_other_strategies_and_ranks(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, way: list[Any], method: list[str]

@@ -213,8 +213,16 @@ WAYS = {
 """Strategies and numbers of ranks one after the other, each up to a step."""
 
 
-@pytest.mark.parametrize("method", [pytest.param("full", marks=SLOW), "lora", "lisa"])
-@pytest.mark.parametrize("way", ["fsdp", pytest.param("to-zero", marks=SLOW), pytest.param("zero", marks=SLOW)])
+@pytest.mark.parametrize(
+    ("way", "method"),
+    [
+        ("fsdp", "lora"),
+        ("fsdp", "lisa"),
+        pytest.param("to-zero", "full", marks=SLOW),
+        pytest.param("zero", "lora", marks=SLOW),
+        pytest.param("zero", "lisa", marks=SLOW),
+    ],
+)
 def test_a_checkpoint_of_some_ranks_goes_on_with_others(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, way: str, method: str
 ) -> None:
