@@ -44,6 +44,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
 ) -> None:
     """The best report and its checkpoint are kept. No actor or placement group is left."""
     settings["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
+    settings["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
     settings["max_concurrent_trials"] = 1  # the best trial reaches the rung first
     settings["base"]["training"]["max_steps"] = 8
     result = raylm.sweep(settings)
