@@ -231,12 +231,7 @@ def _import_class(name: str) -> type:
     for module, names in _CLASSES.items():
         if name in names:
             return getattr(importlib.import_module(module), name)
-    from raylm.config.migration import FORMER_NAMES, describe_renaming
-
-    message = f"module 'raylm' has no attribute {name!r}"
-    if new_name := FORMER_NAMES.get(f"raylm.{name}"):
-        message += f". {describe_renaming(new_name)}"
-    raise AttributeError(message)
+    raise AttributeError(f"module 'raylm' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

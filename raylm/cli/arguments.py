@@ -52,10 +52,8 @@ def is_setting(item: str, config_class: str) -> bool:
     known = find_class(config_class).model_fields
     if not sign or first in known:
         return bool(sign)
-    from raylm.config.migration import SERVER_ONLY, describe_renaming, find_renamed_key
+    from raylm.config.migration import SERVER_ONLY
 
-    if new_name := find_renamed_key(first, known):
-        raise ConfigError(item, "is not a setting.", describe_renaming(new_name))
     if first in SERVER_ONLY:
         raise ConfigError(item, "is not a setting.", SERVER_ONLY[first])
     near = difflib.get_close_matches(first, known, n=1, cutoff=0.8)

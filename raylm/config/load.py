@@ -12,26 +12,15 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, convert_path, flatten, map_values
+from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
-from raylm.config.migration import (
-    FORMER_NAMES,
-    OTHER_FORMAT_PROBLEM,
-    OTHER_FORMAT_REMEDY,
-    SERVER_ONLY,
-    describe_renaming,
-    find_counterpart,
-    find_renamed_key,
-    refuse_other_tool,
-)
+from raylm.config.migration import SERVER_ONLY, find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
 from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
-RUN_MARKER = ".raylm-run"
-"""File that marks a folder as a run directory (runs/run_dir.py)."""
 
 
 def load_config(
@@ -48,7 +37,6 @@ def load_config(
     if isinstance(source, str | os.PathLike):
         where = os.fspath(source)
         _merge(tree, read_yaml(Path(source)), config_class)
-        _refuse_older_run(Path(source), tree)
     else:
         where = config_class.__name__
         _merge(tree, source, config_class)
@@ -70,11 +58,6 @@ def load_config(
 def parse_overrides(config_class: type[BaseConfig], overrides: Overrides) -> dict[str, Any]:
     """Returns overrides as dotted key -> value, without validating them. Raises ConfigError."""
     return {key: value for changes in _list_changes(config_class, overrides) for key, value in changes.items()}
-
-
-def has_former_settings(tree: Mapping[str, Any]) -> bool:
-    """Returns whether a configuration has settings that have been renamed since it was written."""
-    return not FORMER_NAMES.keys().isdisjoint(flatten(tree))
 
 
 def dump_yaml(config: BaseConfig) -> str:
@@ -142,18 +125,6 @@ def read_yaml(path: Path) -> dict[str, Any]:
     if not isinstance(tree, dict):
         raise ConfigError(str(path), "a configuration is a mapping of sections, such as `model: {path: …}`.")
     return tree
-
-
-def is_current_run_config(file: Path) -> bool:
-    """Returns whether the config.yaml of a run exists, and has no former settings. Raises ConfigError if it is
-    damaged."""
-    return file.is_file() and not has_former_settings(read_yaml(file))
-
-
-def _refuse_older_run(file: Path, tree: Mapping[str, Any]) -> None:
-    """Raises ConfigError for the config.yaml of a run of an older version. New names would not make the run usable."""
-    if file.name == "config.yaml" and file.with_name(RUN_MARKER).is_file() and has_former_settings(tree):
-        raise ConfigError(str(file.parent), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
 
 
 def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:
@@ -227,8 +198,6 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
     for fault in errors:
         path, section_class = _locate_error(fault["loc"], config_class, tree)
         key = ".".join(str(part) for part in path)
-        key_without_indices = ".".join(part for part in path if isinstance(part, str))
-        setting = f"{key_without_indices}={fault['input']}"
         if fault["type"] == "extra_forbidden":
             unknown.setdefault(_suggest_key(path, config_class, section_class), []).append(key)
         elif fault["type"] == "missing":
@@ -236,8 +205,6 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
         elif fault["type"] == "value_error":
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
             faults[f"{key}: {message}." if key else f"{message}."] = []
-        elif setting in FORMER_NAMES:
-            faults[f"{setting} is not valid. {describe_renaming(FORMER_NAMES[setting])}"] = []
         else:
             problem = f"{key}={hide_secrets(fault['input'])!r} is not valid: "
             faults.setdefault(problem, []).append(_describe_expectation(fault, section_class))
@@ -255,10 +222,8 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
 def _suggest_key(
     path: Sequence[str | int], config_class: type[BaseConfig], section_class: type[BaseModel] | None
 ) -> str:
-    """Returns the remedy for an unknown key: its new name, the nearest key, or all keys of its section."""
+    """Returns the remedy for an unknown key: the nearest key, or all keys of its section."""
     known = list(section_class.model_fields) if section_class else []
-    if new_name := find_renamed_key(str(path[-1]), known):
-        return describe_renaming(".".join(map(str, [*path[:-1], new_name])))
     if path[-1] in SERVER_ONLY and "engine" in known:
         return SERVER_ONLY[str(path[-1])]
     if nearest := find_nearest_key([part for part in path if isinstance(part, str)], config_class, known):
@@ -329,8 +294,6 @@ def find_nearest_key(
     prefix = ".".join(path[:-1])
     name = path[-1]
     keys_by_name = _map_names_to_keys(config_class)
-    if name not in keys_by_name and (new_name := find_renamed_key(name, keys_by_name)):
-        return keys_by_name[new_name]
     counterpart = find_counterpart(name)
     if counterpart and not (prefix and name in keys_by_name):
         if find_field(config_class, counterpart):

@@ -5,7 +5,7 @@
 
 import json
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, datetime
 from types import NoneType, UnionType
@@ -17,7 +17,6 @@ from raylm.config.base import BaseConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import find_section_class
-from raylm.config.migration import describe_renaming, find_renamed_key
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS, WORKER_PLACEMENT_KEYS, NodeSelectionConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig
@@ -97,16 +96,8 @@ def explain_setting(key: str) -> str:
                 lines = (f"{setting.key} (raylm {command}): {setting.type}{default}", setting.text, *inner_keys)
                 entries.append("\n".join(lines))
     if not entries:
-        raise ConfigError(key, "is not a setting.", _suggest_setting(key, known))
+        raise ConfigError(key, "is not a setting.", suggest_name(key, dict.fromkeys(known)))
     return "\n\n".join(entries)
-
-
-def _suggest_setting(key: str, known: Sequence[str]) -> str:
-    """Returns the remedy for an unknown key: its new name, or the nearest one of the known dotted keys."""
-    parent, dot, name = key.rpartition(".")
-    if new_name := find_renamed_key(name, {other.rpartition(".")[2] for other in known}):
-        return describe_renaming(f"{parent}{dot}{new_name}")
-    return suggest_name(key, dict.fromkeys(known))
 
 
 def _format_type(annotation: Any) -> str:

@@ -21,7 +21,6 @@ from pydantic import (
 from raylm.config.base import BaseConfig, Location, ValueT, name_objects
 from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
-from raylm.config.migration import refuse_former_metric
 from raylm.config.placement import WorkerPlacementConfig
 from raylm.config.search_space import (
     DottedSettings,
@@ -197,7 +196,7 @@ class SweepConfig(BaseConfig):
     space: Space = Field(min_length=1)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
     whose `when` matches is used."""
-    metric: Annotated[str | None, AfterValidator(refuse_former_metric)] = None
+    metric: str | None = None
     """Metric of metrics.jsonl by which trials are compared. Default: `eval/loss` with `data.eval`, else `train/loss`,
     which is less reliable because it is the loss of a single step."""
     mode: Literal["min", "max"] = "min"

@@ -5,11 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, CodeLocation, Location
 from raylm.config.metrics import infer_metric_mode
-from raylm.config.migration import refuse_former_metric
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
@@ -321,7 +320,7 @@ class CheckpointConfig(BaseConfig):
     """Number of newest checkpoints to keep."""
     keep_best: bool = True
     """Also keep the best checkpoint, see `metric`."""
-    metric: Annotated[str, AfterValidator(refuse_former_metric)] = "eval/loss"
+    metric: str = "eval/loss"
     """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
     it too."""
     mode: Literal["min", "max"] | None = None

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.base import BaseConfig
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.config.load import is_current_run_config, load_config
+from raylm.config.load import load_config
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
@@ -247,7 +247,7 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     if config.tasks or config.data or config.suite:
         return config
     folder = Path(config.model).expanduser()
-    files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if is_current_run_config(path)]
+    files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if path.is_file()]
     data_config = RunDir(files[0].parent).find_copies(load_config(TrainConfig, files[0])).data if files else None
     if data_config and not data_config.eval and not config.rewards:
         held_out = files[0].parent / HELD_OUT_FILE
@@ -370,8 +370,7 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
         "system",
         "sample_completions",
     }
-    # Without defaults, so that results stay valid if a later version has more settings.
-    fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings, exclude_defaults=True)
+    fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings)
     if templates := fingerprint_templates([config.template]):
         fingerprint["settings"]["file of template"] = templates
     del fingerprint["unknown"]

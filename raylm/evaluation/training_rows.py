@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
-from raylm.config.load import RUN_MARKER
 from raylm.data.batching.split import ORIGIN, HeldOutOrigin
 from raylm.data.duplicates.datasets import DatasetTexts, make_row_keys, open_texts
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
@@ -25,7 +24,7 @@ from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks
 from raylm.models.folder import find_exported_model
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import MARKER, RunDir
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +46,7 @@ def find_run(model: str) -> RunDir | None:
     """Returns the run of a model that is a run directory, a sweep, or a file or folder in a run directory."""
     path = Path(find_exported_model(model)).expanduser()
     folders = (path, path.parent) if path.exists() else ()
-    return next((RunDir(folder) for folder in folders if (folder / RUN_MARKER).is_file()), None)
+    return next((RunDir(folder) for folder in folders if (folder / MARKER).is_file()), None)
 
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:

@@ -25,8 +25,7 @@ NEW_TOKENS_KEY = "raylm_new_tokens"
 
 def get_new_token_ids(hf_config: "PreTrainedConfig") -> range | None:
     """Returns the ids of the new tokens that the configuration of a model lists, or None."""
-    # Models outlive runs, so the former key is still read.
-    value = getattr(hf_config, NEW_TOKENS_KEY, None) or getattr(hf_config, "raylm_new_rows", None)
+    value = getattr(hf_config, NEW_TOKENS_KEY, None)
     return range(value[0], value[0] + value[1]) if value else None
 
 

@@ -16,7 +16,6 @@ import msgspec
 
 from raylm.config.base import flatten
 from raylm.config.load import load_config
-from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.models.export.input_profile import InputProfile
@@ -24,9 +23,11 @@ from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 4
+FORMAT = 1
 """Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
 change. Files of another format are refused, not converted."""
+OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
+OTHER_FORMAT_REMEDY = "Use that version, or start again in a new folder. Exported models can still be used."
 
 
 @dataclass(frozen=True, slots=True)

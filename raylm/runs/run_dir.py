@@ -13,17 +13,16 @@ import hashlib
 import secrets
 import shutil
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from raylm.config.data import SourceConfig
-from raylm.config.load import RUN_MARKER, has_former_settings, read_yaml, to_yaml
-from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
+from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
-from raylm.errors import ConfigError, RunDirError
+from raylm.errors import RunDirError
 from raylm.models.folder import get_user_cache, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
@@ -46,7 +45,8 @@ REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
 """File with the pieces of the training data (training/piece_list.py)."""
-MARKER = RUN_MARKER
+MARKER = ".raylm-run"
+"""File that marks a folder as a run directory."""
 _DELETING = ".raylm-deleting"
 """File that exists while a run is deleted. After a kill, the next start deletes the rest."""
 
@@ -153,7 +153,6 @@ _NAMES = (
     REJECTED_EVAL_FILE,
     REJECTED_FILE,
     SUMMARY_FILE,
-    "curves.png",  # of earlier versions
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
@@ -282,9 +281,6 @@ def check_run_dir(config: TrainConfig) -> RunDir:
 
 def check_run_format(run_dir: Path) -> None:
     """Raises RunDirError if another version of raylm has written a run in a format that this one cannot read."""
-    with suppress(ConfigError):  # a missing or damaged config.yaml says nothing about the format
-        if has_former_settings(read_yaml(run_dir / CONFIG_FILE)):
-            raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     read_attempts(run_dir)  # which checks the format of each
 
 

@@ -149,13 +149,8 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     Example:
         print(raylm.compare("runs/evals/base", "runs/evals/mine"))
     """
-    from raylm.config.migration import FORMER_NAMES, describe_renaming
-    from raylm.errors import ConfigError
     from raylm.evaluation.run import compare_folders
 
-    for metric in metrics:
-        if new_name := FORMER_NAMES.get(f"metrics={metric}"):
-            raise ConfigError(f"metrics={metric}", "is not valid.", describe_renaming(new_name))
     names = [Path(folder).resolve().name for folder in (old, new)]
     if names[0] == names[1]:
         names = [str(old), str(new)]

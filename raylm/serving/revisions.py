@@ -11,10 +11,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from raylm.config.load import load_config
-from raylm.config.migration import OTHER_FORMAT_PROBLEM
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
-from raylm.runs.attempts import FORMAT
+from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM
 from raylm.serving.middleware.admission import load_admission_settings
 from raylm.serving.plan import ServePlan
 from raylm.utils.ray_internals import read_from_cluster, write_to_cluster

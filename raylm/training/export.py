@@ -38,13 +38,20 @@ from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
-from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, find_newest_checkpoint, open_state, read_meta
+from raylm.runs.checkpoints.layout import (
+    CheckpointMeta,
+    check_fingerprint,
+    find_checkpoint,
+    find_newest_checkpoint,
+    open_state,
+    read_meta,
+)
 from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages, use_averaged_weights
-from raylm.training.fingerprint import check_checkpoint
+from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob
 from raylm.training.strategies.base import Strategy
 from raylm.utils.display import ReadableResult
@@ -109,7 +116,7 @@ def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None =
         checkpoint = _select_checkpoint(config, run, find_checkpoint(run.checkpoints, "last"))
     else:
         checkpoint = find_checkpoint(run.checkpoints, step)
-    check_checkpoint(checkpoint, config)
+    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))
     return export_checkpoint(config, run, checkpoint)
 
 

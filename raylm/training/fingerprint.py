@@ -17,7 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.runs.checkpoints.layout import CONTENT, EXPERTS, ROWS, SESSION, TOKENS, WINDOWS, check_fingerprint, read_meta
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, WINDOWS
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
 from raylm.utils.imports import remove_fingerprint
 from raylm.utils.ray_jobs import make_job_paths_relative
@@ -27,7 +27,7 @@ _DATE = "data.date (in templates)"
 _SETTINGS: dict[str, Any] = {
     "model": {"path", "rope"},
     "run": {"seed"},
-    "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on"},
+    "data": {"max_seq_len", "packing", "shuffle", "template", "loss_on", "train_ratio", "split_seed"},
     "training": {"method", "global_batch_size", "ema_decay"},
     "rollout": {
         "rewards": {"__all__": {"path", "weight", "num_gpus"}},  # the content of a reward model counts as code
@@ -90,12 +90,8 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
-    # Without defaults, so that the fingerprints of runs from before these settings stay equal.
-    fingerprint["data"] |= config.data.model_dump(include={"train_ratio", "split_seed"}, exclude_defaults=True)
     model = Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
     fingerprint[CONTENT] = fingerprint_content(model)
-    if quantizes_experts(config):
-        fingerprint[EXPERTS] = "nf4"
     if not config.data.train:
         fingerprint[SESSION] = True
     fingerprint[_DATE] = config.data.date.isoformat()
@@ -107,22 +103,13 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         "data.template (its content)": fingerprint_templates(templates),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
-        "objective": objective if config.objective.name != "sft" else None,
+        "objective": objective if config.objective.name != "sft" else {"name": "sft"},
         "objective.function": config.objective.function,
         "objective.teacher": teacher,
         "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
         "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
     return dict(make_job_paths_relative(fingerprint))
-
-
-def quantizes_experts(config: TrainConfig) -> bool:
-    """Returns whether a run has QLoRA and a model with experts. Imports PyTorch only for QLoRA."""
-    if not config.method.quantized:
-        return False
-    from raylm.training.method_checks import count_quantized_expert_weights
-
-    return count_quantized_expert_weights(config) > 0
 
 
 def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
@@ -145,8 +132,7 @@ def pin_date(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig
 
 
 def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig:
-    """Sets `optimizer.learning_rate` to that of the earlier run, unless the user set it. The default may be another one
-    than when the run started.
+    """Sets `optimizer.learning_rate` to that of the earlier run, unless the user set it.
 
     fingerprint: that of the earlier run. Empty for a new run.
     """
@@ -156,7 +142,3 @@ def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> Tr
     return config.model_copy(update={"optimizer": optimizer})
 
 
-def check_checkpoint(checkpoint: Path, config: TrainConfig) -> None:
-    """Raises CheckpointError if a checkpoint was made with other settings or another base model. For exports, which
-    never use quantized experts."""
-    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config), ignored=[EXPERTS])

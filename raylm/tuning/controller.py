@@ -94,7 +94,6 @@ class SweepController:
             format=FORMAT,
             folder=folder,
             metric=trial_configs.metric,
-            has_method_rates=True,
         )
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:

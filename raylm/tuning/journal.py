@@ -19,13 +19,11 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.errors import RunDirError
-from raylm.runs.attempts import FORMAT
+from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.tuning.space import Settings
 
 JOURNAL_FILE = "journal.jsonl"
-_EVENTS = ("attempt", "trial", "start", "report", "end")
 ENDED = ("finished", "stopped", "failed")
 """States of trials that do not run again. `stopped` means stopped by the scheduler."""
 
@@ -104,9 +102,7 @@ class SweepState:
     seconds: float = 0.0
     folder: str = ""
     metric: str = ""
-    """Metric by which trials are compared. Empty for a sweep from a version that did not record it."""
-    has_method_rates: bool = False
-    """False for a sweep from a version whose default and suggested learning rates were the same for all methods."""
+    """Metric by which trials are compared. Empty before the first attempt."""
     events: list[TrialEvent] = field(default_factory=list)
     """Events of all attempts, in order. Searchers and schedulers of Ray Tune get their state from them."""
 
@@ -200,7 +196,7 @@ def read_journal(sweep_dir: Path) -> SweepState:
     for number, text in enumerate(lines, start=1):
         try:
             line = json.loads(text)
-            if line["event"] not in _EVENTS or line.get("format", FORMAT) != FORMAT:  # `attempt` has the format
+            if line.get("format", FORMAT) != FORMAT:  # `attempt` has the format
                 raise RunDirError(str(sweep_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
             if line["event"] == "attempt":
                 state.seconds += last_event_time - attempt_start
@@ -238,8 +234,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
     if event == "attempt":
         end_attempt(state)
         state.folder = state.folder or details["folder"]
-        state.metric = details.get("metric", "")
-        state.has_method_rates = details.get("has_method_rates", False)
+        state.metric = details["metric"]
     elif event == "trial":
         state.trials[details["number"]] = Trial(**details)
     else:
@@ -252,7 +247,7 @@ def _apply(state: SweepState, line: Mapping[str, Any]) -> None:
         else:
             trial.state = details["state"]
             trial.reason = details["reason"]
-            trial.is_lost = details.get("is_lost", False)
+            trial.is_lost = details["is_lost"]
     if event != "attempt":
         number = line["number"]
         kind = line["state"] if event == "end" else event

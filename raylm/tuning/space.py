@@ -9,7 +9,7 @@ from pydantic import JsonValue
 
 from raylm.config.objective import OBJECTIVES
 from raylm.config.search_space import DimensionConfig
-from raylm.config.train import TrainConfig, get_default_learning_rate
+from raylm.config.train import get_default_learning_rate
 from raylm.config.trainer import BASE_LEARNING_RATE, METHODS
 from raylm.errors import ConfigError
 from raylm.optim.registry import suggest_learning_rates
@@ -43,18 +43,6 @@ def find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     if any(dimension.suggested for dimension in alternatives):
         keys |= {OPTIMIZER_KEY, _METHOD_KEY, _OBJECTIVE_KEY}
     return keys
-
-
-def uses_method_rates(space: Space, configs: Sequence[TrainConfig]) -> bool:
-    """Returns whether the trials of a space would be others if all methods had the learning rates of `full`.
-
-    configs: those of its points.
-    """
-    is_suggested = any(dimension.suggested for alternatives in space.values() for dimension in alternatives)
-    if is_suggested and space.keys() & {_METHOD_KEY, _OBJECTIVE_KEY}:
-        return True  # these keys are chosen before the rate, which decides the order of the points
-    scaled = [config for config in configs if config.default_learning_rate != BASE_LEARNING_RATE]
-    return any(is_suggested or not config.has_learning_rate for config in scaled)
 
 
 def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, DimensionConfig], JsonValue]) -> Settings:

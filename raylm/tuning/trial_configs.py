@@ -17,14 +17,14 @@ from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, RaylmError, RunDirError, suggest_name
+from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.checks import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.journal import read_journal
 from raylm.tuning.resources import count_local_cpus
-from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point, uses_method_rates
+from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.utils.cluster import is_local
 from raylm.utils.filesystem import join_url
 
@@ -79,7 +79,6 @@ class TrialConfigs:
         self._base = flatten_overrides(self.config.base)
         self._checked_settings: set[str] = set()
         state = read_journal(sweep_dir)
-        self._has_former_rates = bool(state.trials) and not state.has_method_rates
         self._check_keys()
         first_config = self._build_first_config()
         self.base_settings = {
@@ -229,13 +228,6 @@ class TrialConfigs:
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
             )
         configs = [self.build(number, point) for number, point in enumerate(points)]
-        if self._has_former_rates and uses_method_rates(self.config.space, configs):
-            raise RunDirError(
-                str(self.sweep_dir),
-                "was started by a version of raylm with other default and suggested learning rates, so new trials "
-                "could not be compared with the earlier ones.",
-                "Continue it with that version, or start a new sweep in another folder.",
-            )
         if is_local(configs[0].cluster.address):
             count_local_cpus(configs, self.config.max_concurrent_trials)
         pairs = list(zip(configs, points, strict=True))

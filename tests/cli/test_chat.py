@@ -4,7 +4,7 @@ import json
 import shutil
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -163,10 +163,3 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]
     assert second[-1] == {"role": "user", "content": "and now?"}
     assert any("absent.png cannot be read: there is no such file" in text for text in written)
-
-
-def test_a_former_setting_is_no_prompt(capsys: pytest.CaptureFixture[str]) -> None:
-    for word in ("--max_adapters=2", "max_adapters=2"):
-        with suppress(SystemExit):
-            assert main(["chat", "m", word]) == 2
-        assert "max_loras" in capsys.readouterr().err.splitlines()[-1]

@@ -1,6 +1,5 @@
 """Runs of QLoRA on a model with experts: strategies, objectives, exports, earlier runs, and plans."""
 
-import json
 import logging
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -13,20 +12,17 @@ import torch
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, ModelError
+from raylm.errors import ModelError
 from raylm.models.experts import quantized
 from raylm.models.load import load_model_config
 from raylm.models.tokenizer import load_tokenizer
-from raylm.runs.checkpoints.layout import EXPERTS, META_FILE, find_checkpoint
+from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.datasets import make_reference_caches
-from raylm.training.fingerprint import check_checkpoint, compute_settings_fingerprint
 from raylm.training.job import NodeShare, WorkerJob
 from raylm.training.method_checks import check_method
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
-from raylm.training.resume import ResumePoint
 from raylm.training.worker.memory import RankMemory, choose_experts_folder
 from raylm.weights.merge import run_merge
 from tests.gradient_faults import AGREE, record_messages, scale_gradient
@@ -139,33 +135,6 @@ def test_shared_experts_of_a_quantized_glm_get_no_adapters(
     hf_config.quantization_config = {"quant_method": "bitsandbytes", "load_in_4bit": True}
     with pytest.raises(ModelError, match="PEFT cannot adapt its model") if is_refused else nullcontext():
         check_method(config, hf_config)
-
-
-def test_a_run_with_unquantized_experts_is_exported_but_not_resumed(
-    model: Path, tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    config = make_config(model, tmp_path, *QLORA, "training.max_steps=1")
-    run_in_process(config, Rows())
-    run = RunDir(tmp_path)
-    checkpoint = find_checkpoint(run.checkpoints, 1)
-    ResumePoint(checkpoint).check(run, compute_settings_fingerprint(config))
-    meta = json.loads((checkpoint / META_FILE).read_text())
-    del meta["fingerprint"][EXPERTS]
-    (checkpoint / META_FILE).write_text(json.dumps(meta))
-    with pytest.raises(CheckpointError, match=r"did not quantize experts.*lora.adapter=RUN/adapter"):
-        ResumePoint(checkpoint).check(run, compute_settings_fingerprint(config))
-    check_checkpoint(checkpoint, config)
-    assert EXPERTS not in compute_settings_fingerprint(make_config(tiny_model_dir, tmp_path, "training.method=qlora"))
-
-
-def test_reference_log_probs_of_unquantized_experts_are_not_reused(
-    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = make_config(model, tmp_path, *QLORA, "objective.name=dpo")
-    caches = make_reference_caches(config, RunDir(tmp_path))
-    assert make_reference_caches(config, RunDir(tmp_path)) == caches
-    monkeypatch.setattr("raylm.training.datasets.quantizes_experts", lambda _: False)
-    assert make_reference_caches(config, RunDir(tmp_path)) != caches
 
 
 def test_experts_wait_in_files_if_the_host_lacks_memory(

@@ -118,13 +118,3 @@ def test_a_gguf_file_is_hashed_again_only_after_it_has_changed(monkeypatch: pyte
     file.write_bytes(content[:-4] + b"\0\0\0\0")
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     assert resolve_model_folder(str(file)) != folder
-
-
-def test_folders_of_older_conversions_are_not_reused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    file = tmp_path / "tiny.gguf"
-    _write_tiny(file)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    digest = hashlib.sha256(file.read_bytes()).hexdigest()[:12]
-    older = tmp_path / "cache" / "raylm" / "models" / f"tiny-{digest}"
-    older.mkdir(parents=True)
-    assert resolve_model_folder(str(file)) != str(older)

@@ -40,13 +40,13 @@ async def main(run):
         await check_base_models(check, with_adapters, {"adapter": digest_probe(replace(probe, base=probe.trained))})
         for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):
             await EngineCheck(replica._engine, args.model_copy(update=settings)).check_model(of_base)
-        await check.check_model(replace(of_base, version=1))
+        await check.check_model(replace(of_base, written=[]))
 
 
 if __name__ == "__main__":
     asyncio.run(main(Path(sys.argv[1])))
 """
-MESSAGES = ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "not from this version")
+MESSAGES = ("agree within", "because verify=false", "engine.kv_cache_dtype is set", "no log-probabilities")
 
 
 def test_a_replica_refuses_other_weights_or_says_why_it_does_not_check(vllm: VllmPrograms, tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """Settings that may change when a run resumes, and the description of the next step."""
 
-import json
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
@@ -83,6 +82,7 @@ def test_other_assistant_turns_of_the_same_length_are_refused(tiny_model_dir: Pa
         ),
         ("loss.label_smoothing=0.1", r"loss\.label_smoothing=0\.0, the configuration says 0\.1"),
         ("data.date=2026-07-04", r'data\.date \(in templates\)="[\d-]+", the configuration says "2026-07-04"'),
+        ("objective.name=dpo", r'objective\.name="sft", the configuration says "dpo"'),
         ("training.method=lora", r'training\.method="full", the configuration says "lora"'),
         (f"data.template={'x' * 200}{{input_text}}", rf'the configuration says "{"x" * 200}'),
     ],
@@ -93,24 +93,6 @@ def test_every_other_setting_is_named_with_both_values(
     before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
     with pytest.raises(CheckpointError, match=message):
         check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, override, "optimizer.learning_rate=1"))
-
-
-@pytest.mark.parametrize("overrides", [(), ("objective.name=dpo", "training.method=lora")])
-def test_a_setting_of_only_one_version_does_not_prevent_a_resume(
-    tiny_model_dir: Path, tmp_path: Path, overrides: tuple[str, ...]
-) -> None:
-    """The checkpoint is older than some settings, which have their defaults, and has one that no longer exists."""
-    now = _identity(tiny_model_dir, tmp_path, *overrides)
-    before = json.loads(json.dumps(now))
-    newer = {"loss": "neftune_alpha", "optimizer": "decay_embeddings", "lora": "rank", "objective": "beta"}
-    for section, key in newer.items():
-        if before[section]:
-            del before[section][key]
-    before["loss"]["removed"] = 3
-    check_fingerprint(tmp_path, CheckpointMeta(4, before), now)
-    changed = _identity(tiny_model_dir, tmp_path, *overrides, "optimizer.decay_embeddings=false")
-    with pytest.raises(CheckpointError, match=r"decay_embeddings=true, the configuration says false"):
-        check_fingerprint(tmp_path, CheckpointMeta(4, before), changed)
 
 
 def test_the_base_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -41,5 +41,5 @@ def write_events(
         for step, loss in enumerate(losses, start=first_step):
             journal.write("report", number=number, step=step, value=loss, num_steps=num_steps, tokens=7 * step)
         if end:
-            journal.write("end", number=number, state=end, reason="")
+            journal.write("end", number=number, state=end, reason="", is_lost=False)
         return journal.state

@@ -3,7 +3,6 @@
 import csv
 import json
 import pickle
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.trackers import uploader
 from raylm.training.launch.nodes import Resources
 from raylm.tuning.controller import SweepController, TrialPlan
-from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, TrialReport, read_journal
+from raylm.tuning.journal import Journal, SweepState, TrialReport, read_journal
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.results import finish_sweep
 from raylm.tuning.run import outline_sweep, resume_sweep, run_sweep
@@ -157,33 +156,6 @@ def test_a_resumed_sweep_starts_with_unfinished_trials_and_skips_ended_ones(sett
     assert [start(third) for _ in range(4)] == [1, 2, 3, None]
 
 
-LORA = {"training.method": "lora"}
-SUGGESTED = {"optimizer.learning_rate": "suggested"}
-DECAYS = {"optimizer.weight_decay": {"choice": [0.1]}}
-
-
-@pytest.mark.parametrize(
-    ("space", "fixed", "is_refused"),
-    [
-        (SUGGESTED, LORA, True),
-        (DECAYS, LORA, True),
-        ({"training.method": {"choice": ["full", "lora"]}}, {}, True),
-        (SUGGESTED | {"training.method": {"choice": ["full"]}}, {}, True),
-        (SUGGESTED, {}, False),
-        (DECAYS, LORA | {"optimizer.learning_rate": 1e-4}, False),
-    ],
-)
-def test_a_sweep_from_before_the_rates_of_methods_is_refused_if_its_trials_would_change(
-    space: dict[str, Any], fixed: dict[str, Any], is_refused: bool, settings: dict[str, Any]
-) -> None:
-    settings |= {"space": space, "set": fixed}
-    controller = make_controller(settings)
-    controller.journal.write("trial", number=0, settings={})
-    make_trial_configs(settings).check()
-    journal = controller.sweep_dir / JOURNAL_FILE
-    journal.write_text(journal.read_text().replace(', "has_method_rates": true', ""))
-    with pytest.raises(RunDirError, match="other default and suggested") if is_refused else nullcontext():
-        make_trial_configs(settings).check()
 
 
 def test_a_sweep_ends_when_it_reaches_a_limit_of_the_budget(settings: dict[str, Any]) -> None:

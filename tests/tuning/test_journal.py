@@ -47,12 +47,12 @@ def test_nan_and_infinity_are_never_the_best(tmp_path: Path) -> None:
 def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: Path) -> None:
     """Ended trials stay ended. An incomplete last line is ignored and overwritten."""
     journal = Journal(tmp_path)
-    journal.write("attempt", folder="/first", objects={})
+    journal.write("attempt", folder="/first", metric="eval/loss")
     write_reports(journal, 0, [1.0])
-    journal.write("end", number=0, state="finished", reason="")
-    journal.write("attempt", folder="/second", objects={})
+    journal.write("end", number=0, state="finished", reason="", is_lost=False)
+    journal.write("attempt", folder="/second", metric="eval/loss")
     write_reports(journal, 1, [1.0])
-    journal.write("end", number=1, state="failed", reason="out of memory")
+    journal.write("end", number=1, state="failed", reason="out of memory", is_lost=False)
     write_reports(journal, 2, [1.0, 0.5])
     journal.close()
     with (tmp_path / JOURNAL_FILE).open("a") as file:
@@ -67,7 +67,7 @@ def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: 
     }
     assert again.state.trials[2].last is not None
     assert again.state.trials[2].last.step == 2
-    again.write("end", number=2, state="stopped", reason="")
+    again.write("end", number=2, state="stopped", reason="", is_lost=False)
     again.close()
     lines = (tmp_path / JOURNAL_FILE).read_text().splitlines()
     assert [json.loads(line)["event"] for line in lines][-2:] == ["report", "end"]
@@ -76,7 +76,7 @@ def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: 
 
 def test_a_damaged_line_in_the_middle_is_an_error(tmp_path: Path) -> None:
     (tmp_path / JOURNAL_FILE).write_text(
-        '{"event": "attempt", "time": 1.0, "folder": "", "objects": {}}\n{"eve\n{"event": "attempt", "time": 2.0}\n'
+        '{"event": "attempt", "time": 1.0, "folder": "", "metric": ""}\n{"eve\n{"event": "attempt", "time": 2.0}\n'
     )
     with pytest.raises(RunDirError, match=r"journal\.jsonl:2: is damaged"):
         read_journal(tmp_path)
@@ -99,7 +99,7 @@ def test_a_last_line_without_a_newline_is_ignored(tmp_path: Path) -> None:
     assert list(read_journal(tmp_path).trials) == [0]
     again = Journal(tmp_path)
     assert list(again.state.trials) == [0]
-    again.write("end", number=0, state="finished", reason="")
+    again.write("end", number=0, state="finished", reason="", is_lost=False)
     again.close()
     assert read_journal(tmp_path).trials[0].state == "finished"
 
@@ -115,18 +115,18 @@ def test_a_full_disk_leaves_no_part_of_a_line(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (len(before) + room, limits[1]))
         try:
             with pytest.raises(RunDirError, match=r"journal\.jsonl: cannot be written: .*Free disk space, .* --resume"):
-                journal.write("end", number=0, state="finished", reason="")
+                journal.write("end", number=0, state="finished", reason="", is_lost=False)
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         assert path.read_bytes() == before
         assert journal.state.trials[0].state == "running"
-    journal.write("end", number=0, state="finished", reason="")
+    journal.write("end", number=0, state="finished", reason="", is_lost=False)
     journal.close()
     assert read_journal(tmp_path).trials[0].state == "finished"
 
 
 def test_wall_time_excludes_the_time_between_attempts(tmp_path: Path) -> None:
-    attempts = [{"event": "attempt", "time": at, "folder": "", "objects": {}} for at in (0.0, 100.0, 1000.0)]
+    attempts = [{"event": "attempt", "time": at, "folder": "", "metric": ""} for at in (0.0, 100.0, 1000.0)]
     trials = [{"event": "trial", "time": at, "number": at, "settings": {}} for at in (30, 130)]
     lines = [attempts[0], trials[0], attempts[1], trials[1], attempts[2]]
     (tmp_path / JOURNAL_FILE).write_text("".join(json.dumps(line) + "\n" for line in lines))

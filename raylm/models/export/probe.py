@@ -7,7 +7,7 @@ read_back.py writes it, and comparison.py compares a server with it.
 import hashlib
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,10 +18,6 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 PROBE_FILE = "verify.json"
-VERSION = 3
-"""Version of the file. In version 1, `trained` was computed from the exported files."""
-_FORMER_FIELDS = {"kept_share": "kept_ratio", "dtype_shares": "dtype_ratios"}
-"""Names in version 2. They are still read, because exported models outlive the runs and versions that made them."""
 MIN_KEPT_RATIO = 0.9
 """Fraction of the training's change below which a model does not count as the trained one."""
 _CONVERSATIONS = (
@@ -101,7 +97,6 @@ class Probe:
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
     """`digest_template` of the training's chat template."""
-    version: int = VERSION
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
@@ -109,10 +104,8 @@ class Probe:
 
     def explain_unusable(self) -> str | None:
         """Returns why no engine can be compared with this probe, or None."""
-        if self.version not in (2, VERSION):
-            return f"its {PROBE_FILE} is not from this version of raylm. Export the run again"
         if not self.written:
-            return f"its {PROBE_FILE} has no log-probabilities"
+            return f"its {PROBE_FILE} is damaged or has no log-probabilities"
         return None
 
     def shorten(self, max_tokens: int) -> "Probe":
@@ -142,15 +135,13 @@ def read_probe(folder: Path) -> Probe | None:
 
 
 def parse_probe(content: bytes) -> Probe:
-    """Parses a verify.json. A damaged file, or one of another program, gives a probe of version 0."""
-    names = {item.name for item in fields(Probe)}
+    """Parses a verify.json. A damaged file, or one of another program, gives an empty probe."""
     try:
-        stored = {_FORMER_FIELDS.get(name, name): value for name, value in json.loads(content).items()}
-        values = {name: value for name, value in stored.items() if name in names}
-        encodings = [Encoding(**encoding) for encoding in values.pop("encodings", ())]
-        return Probe(**{"version": 1, **values}, encodings=encodings)
-    except (ValueError, TypeError, AttributeError):
-        return Probe([], [], [], version=0)
+        values = json.loads(content)
+        encodings = [Encoding(**encoding) for encoding in values["encodings"]]
+        return Probe(**{**values, "encodings": encodings})
+    except (ValueError, TypeError, KeyError):
+        return Probe([], [], [])
 
 
 def digest_probe(probe: Probe | None) -> str:

@@ -10,20 +10,15 @@ import contextlib
 import hashlib
 import json
 import math
-import re
 import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.base import flatten
-from raylm.config.migration import OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
-from raylm.config.objective import OBJECTIVES
-from raylm.config.reference import iter_settings
-from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
-from raylm.runs.attempts import FORMAT, Attempt
+from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
 from raylm.version import __version__
 
 if TYPE_CHECKING:
@@ -44,8 +39,6 @@ TOKENS = "data (its tokens)"
 WINDOWS = "data (its windows)"
 SESSION = "session"
 """Key in the fingerprint of `raylm.Session`."""
-EXPERTS = "model (its experts)"
-"""Key in the fingerprint of QLoRA on a model with experts. Earlier versions did not quantize them, and lack it."""
 _DATA_ORDER = (
     "data.max_seq_len",
     "data.packing",
@@ -125,7 +118,7 @@ def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointM
     newest one do not count: the setting may have changed when the run resumed."""
     scored = [meta for meta in checkpoints if meta.score is not None and math.isfinite(meta.score)]
     metric = max(scored, key=lambda meta: meta.step).metric if scored else None
-    scored = [meta for meta in scored if meta.metric in (None, metric)]
+    scored = [meta for meta in scored if meta.metric == metric]
     return min(scored, key=lambda meta: (meta.score, meta.step), default=None)
 
 
@@ -268,34 +261,20 @@ def check_fingerprint(
 ) -> None:
     """Raises CheckpointError if a run with this fingerprint cannot continue a checkpoint or an attempt.
 
-    A setting that is newer than `earlier` had its default. Files and the base model may have moved to another folder.
+    Files and the base model may have moved to another folder.
 
     path: for the message.
     ignored: keys that may differ in addition to MAY_CHANGE.
     """
     before = flatten(earlier.fingerprint)
     now = flatten(fingerprint)
-    if EXPERTS in now.keys() - before.keys() - set(ignored) and before.get("training.method") == "qlora":
-        raise CheckpointError(
-            str(path),
-            f"was made by an earlier raylm ({earlier.version}), whose QLoRA did not quantize experts. The run would "
-            "continue on other weights.",
-            "Continue with that version. Or export the run with `raylm export RUN`, and train with "
-            "lora.adapter=RUN/adapter in a new run.dir.",
-        )
-    defaults = {
-        setting.key: setting.default or "null" for setting in iter_settings(TrainConfig) if setting.type != "section"
-    }
-    for name, value in asdict(OBJECTIVES[now.get("objective.name", "sft")].defaults).items():
-        defaults[f"objective.{name}"] = json.dumps(value)
     may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path")
     if SESSION in before or SESSION in now:
         may_change += _DATA_ORDER
     for key in dict.fromkeys([*now, *before]):
-        is_setting = any(f"{key}.".startswith(f"{name}.") for name in defaults)
-        if not is_setting and not (key in before and key in now):
-            continue  # only one of the two versions of raylm knows it, or the data are not tokenized yet
-        old = json.dumps(before[key]) if key in before else defaults.get(re.sub(r"\.\d+\.", "[].", key), "null")
+        if key.startswith((ROWS, TOKENS, WINDOWS)) and not (key in before and key in now):
+            continue  # the data aren't tokenized yet, or only one side has several windows
+        old = json.dumps(before.get(key))
         new = json.dumps(now.get(key))
         if old == new or _has_moved(before.get(key), now.get(key)) or key.startswith(may_change) or key in ignored:
             continue

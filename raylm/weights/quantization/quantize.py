@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.load import is_current_run_config, load_config
+from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
@@ -129,7 +129,7 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     original = _load(source)
     layout = plan_layout(original, source, kind)
     run = None
-    if source.name == "export" and is_current_run_config(source.parent / CONFIG_FILE):
+    if source.name == "export" and (source.parent / CONFIG_FILE).is_file():
         run = RunDir(source.parent)
     data_config = _resolve_data_config(run, data)
     rows = []

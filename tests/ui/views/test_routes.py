@@ -105,7 +105,7 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
         journal.write("trial", number=number, settings={"lora.rank": 8 << number})
         journal.write("start", number=number)
         journal.write("report", number=number, step=4, value=value, num_steps=8, tokens=9)
-    journal.write("end", number=0, state="failed", reason=NASTY)
+    journal.write("end", number=0, state="failed", reason=NASTY, is_lost=False)
     journal.close()
     with lock_file(sweep / ".raylm-sweep"), lock_file(trials[1] / MARKER):
         assert [row[1:] for row in show(client, "sweep", name="sweeps/rates").tables[0]] == [
