@@ -29,7 +29,6 @@ def add(commands: Commands) -> None:
     deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, GGUF file, or YAML configuration")
     others = deploy.add_mutually_exclusive_group()
     others.add_argument("--status", action="store_true", help="list raylm's applications, or the one of app_name=NAME")
-    others.add_argument("--rollback", action="store_true", help="restore the previous version of an application")
     others.add_argument("--delete", action="store_true", help="delete an application")
     others.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
@@ -92,22 +91,19 @@ def _list_overrides(options: Namespace) -> list[str]:
 
 def _deploy(options: Namespace) -> None:
     from raylm.config.serving import load_serve_config
-    from raylm.serving.deploy import delete_deployment, list_deployments, plan_deployment, roll_back
+    from raylm.serving.deploy import delete_deployment, list_deployments, plan_deployment
 
     arguments = [item for item in (options.model, *options.overrides) if item is not None]
-    if options.status or options.rollback or options.delete:
+    if options.status or options.delete:
         values = dict(item.split("=", 1) for item in arguments if "=" in item)
         address = values.get("cluster_address")
         app_name = values.get("app_name")
         if app_name == "":  # such as a variable of a script that is not set
             raise ConfigError("app_name", "is empty.", "Name the application.")
-        settings = [item for item in arguments if not item.startswith("cluster_address=")]
-        if options.rollback:
-            result = dataclasses.asdict(roll_back(address, settings))
-        elif others := [item for item in settings if not item.startswith("app_name=")]:
+        if others := [item for item in arguments if not item.startswith(("app_name=", "cluster_address="))]:
             remedy = "Only app_name=… and cluster_address=… can."
             raise ConfigError(others[0], "cannot be combined with this option.", remedy)
-        elif options.delete:
+        if options.delete:
             deleted = delete_deployment(address, app_name)
             result = {"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}
         else:
@@ -115,7 +111,7 @@ def _deploy(options: Namespace) -> None:
         _print_result(result, options)
         return
     if not arguments or "=" in arguments[0]:
-        raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status, --rollback or --delete.")
+        raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status or --delete.")
     if options.dry_run:
         _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summarize(), options)
     else:

@@ -43,9 +43,10 @@ def load_config(
     if "training" in config_class.model_fields:
         refuse_other_tool(tree, where)
     has_deepspeed = "deepspeed" in config_class.model_fields
+    all_changes = _list_changes(config_class, overrides)
     if has_deepspeed:
-        forget_replaced_json(tree, parse_overrides(config_class, overrides))
-    for changes in _list_changes(config_class, overrides):
+        forget_replaced_json(tree, {key: value for changes in all_changes for key, value in changes.items()})
+    for changes in all_changes:
         _merge(tree, changes, config_class)
     if has_deepspeed:
         _merge(tree, derive_deepspeed_settings(tree), config_class)
@@ -53,11 +54,6 @@ def load_config(
         return config_class.model_validate(tree)
     except ValidationError as error:
         raise ConfigError(where, _describe(error.errors(), config_class, tree)) from None
-
-
-def parse_overrides(config_class: type[BaseConfig], overrides: Overrides) -> dict[str, Any]:
-    """Returns overrides as dotted key -> value, without validating them. Raises ConfigError."""
-    return {key: value for changes in _list_changes(config_class, overrides) for key, value in changes.items()}
 
 
 def dump_yaml(config: BaseConfig) -> str:

@@ -7,17 +7,15 @@ taken over. If the new version fails, the previous configuration is deployed aga
 
 import logging
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from raylm.config.load import Overrides, parse_overrides
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
 from raylm.runs.progress import show_phases
-from raylm.serving import revisions
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application
-from raylm.serving.locks import hold_application_lock, hold_serve_lock
+from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
 from raylm.serving.plan import PlannedModel, ServePlan, plan_server
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
 from raylm.serving.running_plan import (
@@ -35,7 +33,7 @@ from raylm.serving.status import (
     submit_application,
     wait_for_application,
 )
-from raylm.serving.upgrade import check_upgrade, list_explicit_overrides, list_explicit_settings
+from raylm.serving.upgrade import check_upgrade, list_explicit_settings
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
@@ -49,23 +47,19 @@ class Deployment(ReadableResult):
     """A deployed application.
 
     Example:
-        print(raylm.deploy("/shared/runs/mine").revision)
+        print(raylm.deploy("/shared/runs/mine").url)
     """
 
     app_name: str
     """Name of the Serve application."""
     url: str
     """`http://HOST:PORT`, followed by the route prefix if it is not /. OpenAI clients use `url + "/v1"`."""
-    revision: int
-    """Number of this deployment of the application, counted from 1."""
     models: list[list[str]]
-    """Names of each model: `name` first, then the aliases. Empty if this version of raylm cannot read them."""
+    """Names of each model: `name` first, then the aliases. Empty if they cannot be read."""
     status: str
     """Serve's status of the application: RUNNING, DEPLOYING, UNHEALTHY, …"""
     replicas: dict[str, int]
     """Number of running replicas of each deployment."""
-    before: list[int]
-    """Previous revisions that the cluster has stored, oldest first. A rollback returns to the last one."""
 
 
 def deploy_app(config: ServeConfig) -> Deployment:
@@ -82,24 +76,20 @@ def deploy_app(config: ServeConfig) -> Deployment:
         hold_application_lock(app_name),
     ):
         running = read_running_plans(app_name)
-        plan = _plan_next_version(config, running, list_explicit_settings(config))
+        plan = _plan_next_version(config, running)
         previous = running[0] if running else None
-        # First, for a rollback after this process was killed.
-        revisions.write(app_name, revisions.read_with_running(app_name, previous))
         _replace_application(plan, previous, begin_phase)
-        revisions.append(plan)
+        claim_application(app_name)
         return _describe_running(app_name)
 
 
 def plan_deployment(config: ServeConfig) -> ServePlan:
     """Returns the plan that `deploy_app` would run, without starting anything. Raises RaylmError."""
     with _connect_to_cluster(config.cluster_address):
-        return _plan_next_version(config, read_running_plans(config.app_name), list_explicit_settings(config))
+        return _plan_next_version(config, read_running_plans(config.app_name))
 
 
-def _plan_next_version(
-    config: ServeConfig, running: Sequence[ServePlan], explicit_settings: Collection[str]
-) -> ServePlan:
+def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> ServePlan:
     """Plans the next version.
 
     Raises ServingError if it cannot replace what runs, if it would drop something that runs and that is not among the
@@ -108,39 +98,10 @@ def _plan_next_version(
     plan = plan_server(config)
     for previous in running:
         _check_same_route_prefix(plan, previous)
-        check_upgrade(previous, plan, explicit_settings)
+        check_upgrade(previous, plan, list_explicit_settings(config))
         _check_same_topology(plan, previous)
     check_other_applications(plan)
     return plan
-
-
-def roll_back(cluster_address: str | None = None, overrides: Overrides = ()) -> Deployment:
-    """Deploys the previous configuration again, with the current contents of its files.
-
-    If nothing is running, deploys the second newest configuration that the cluster has stored. Raises ServingError if
-    there is no previous configuration, if its API key is not available on this machine, or if it lacks something that
-    runs. The stored configurations then stay unchanged.
-
-    overrides: settings that change in it. Only these can drop something that runs, not the stored ones.
-      `app_name` selects the application; it is required if several run.
-    """
-    changes = parse_overrides(ServeConfig, overrides)
-    with show_phases("connecting to the cluster") as begin_phase, _connect_to_cluster(cluster_address):
-        app_name = str(changes.get("app_name") or _choose_default_name())
-        with hold_application_lock(app_name):
-            running = read_running_plans(app_name)
-            current = running[0] if running else None
-            stored = revisions.read_with_running(app_name, current)
-            if len(stored) < 2:
-                problem = f"the application {app_name!r} has no previous version."
-                raise ServingError("rollback", problem, "Deploy the version that you want.")
-            config = stored[-2].load_config({**changes, "app_name": app_name})
-            plan = _plan_next_version(config, running, list_explicit_overrides(changes))
-            _replace_application(plan, current, begin_phase)
-            restored = replace(stored[-2], settings=plan.model_dump(mode="json"), has_key=bool(plan.admission.keys))
-            revisions.write(app_name, [*stored[:-2], restored])
-            logger.info("revision %d runs again in place of revision %d", stored[-2].number, stored[-1].number)
-            return _describe_running(app_name)
 
 
 def list_deployments(cluster_address: str | None = None, app_name: str | None = None) -> list[Deployment]:
@@ -154,7 +115,7 @@ def list_deployments(cluster_address: str | None = None, app_name: str | None = 
 
 
 def delete_deployment(cluster_address: str | None = None, app_name: str | None = None) -> Deployment:
-    """Deletes an application and its stored configurations, and returns it as it was.
+    """Deletes an application and returns it as it was.
 
     Shuts Serve down if no other application runs on it. Raises ServingError if the application does not exist or raylm
     has not made it.
@@ -169,7 +130,6 @@ def delete_deployment(cluster_address: str | None = None, app_name: str | None =
             deployment = _describe_running(app_name)
             logger.info("deleting the %s", describe_application(app_name))
             serve.delete(app_name)
-            revisions.write(app_name, [])
             shut_down_if_empty()
             return deployment
 
@@ -276,18 +236,15 @@ def _describe_running(app_name: str) -> Deployment:
         if not is_raylm_application(app_name):
             raise ServingError(error.where, error.problem, "raylm shows and changes only its own.") from None
         logger.warning("%s", error.problem)  # it must stay possible to list and delete the application
-    stored = revisions.read_with_running(app_name, running)
     return Deployment(
         app_name=app_name,
         url=proxy.make_url(list_route_prefixes().get(app_name) or "/"),
-        revision=stored[-1].number if stored else 1,
         models=[list(model.names) for model in running.models] if running else [],
         status=str(application.status.value),
         replicas={
             name: sum(count for state, count in deployment.replica_states.items() if state == "RUNNING")
             for name, deployment in application.deployments.items()
         },
-        before=[revision.number for revision in stored[:-1]],
     )
 
 

@@ -5,10 +5,12 @@ is held for seconds, so that no program shuts Serve down while another one adds 
 """
 
 import time
+import uuid
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from raylm.errors import ServingError
+from raylm.utils.ray_internals import read_from_cluster, write_to_cluster
 
 _NAMESPACE = "raylm-deploy"
 _POLL_S = 0.1
@@ -25,6 +27,22 @@ def hold_application_lock(app_name: str) -> AbstractContextManager[None]:
 def hold_serve_lock() -> AbstractContextManager[None]:
     """Holds the right to start Serve or to shut it down. Waits for other processes, then raises ServingError."""
     return _hold_lock("serve", _SERVE_TIMEOUT_S, "another raylm command is starting or stopping Ray Serve.")
+
+
+def claim_application(app_name: str) -> bytes:
+    """Makes the caller the application's owner and returns its owner id.
+
+    `raylm serve` deletes its application on exit only if it's still the owner. Comparing versions isn't enough, because
+    `raylm deploy` can take an application over without changing any model.
+    """
+    owner = uuid.uuid4().bytes
+    write_to_cluster(f"owners/{app_name}".encode(), owner)
+    return owner
+
+
+def read_owner(app_name: str) -> bytes | None:
+    """Returns the id from the application's latest `claim_application`, or None."""
+    return read_from_cluster(f"owners/{app_name}".encode())
 
 
 class _LockActor:

@@ -90,7 +90,7 @@ class ServePlan(BaseConfig):
     """The plan of a server. Its JSON form contains no API keys."""
 
     config: ServeConfig
-    """The configuration with absolute paths and with all models in `models`, from which it can be planned again."""
+    """The server's settings. Each model's resolved settings are in `models`."""
     models: tuple[PlannedModel, ...]
     admission: AdmissionSettings = Field(exclude=True)
     has_gateway: bool
@@ -140,8 +140,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
             models.append(_plan_model(entry, replica_admission, nodes, is_alone=len(entries) == 1))
     if not may_grow:
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
-    resolved = config.model_copy(update={"model": "", "name": None, "aliases": [], "models": entries})
-    return ServePlan(config=resolved, models=tuple(models), admission=admission, has_gateway=has_gateway)
+    return ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
 
 
 def warn_if_open(admission: AdmissionSettings, host: str) -> None:

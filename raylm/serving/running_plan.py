@@ -136,10 +136,7 @@ def _assemble_plan(
     plan = read(GATEWAY_DEPLOYMENT)
     names = [model.deployment for model in plan.models if model.deployment in deployments]
     models = [model for name in names for model in read(name).models if model.deployment == name]
-    if tuple(models) == plan.models:
-        return plan
-    config = plan.config.model_copy(update={"models": [model.args for model in models]})
-    return plan.model_copy(update={"config": config, "models": tuple(models)})
+    return plan.model_copy(update={"models": tuple(models)})
 
 
 def _read_target(app_name: str, deployment: str) -> ServePlan:

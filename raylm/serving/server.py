@@ -11,12 +11,11 @@ from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ServingError
 from raylm.runs.metrics import JsonlTail
 from raylm.runs.progress import show_phases
-from raylm.serving import revisions
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
 from raylm.serving.drift.reports import find_warnings_file
 from raylm.serving.example_request import make_curl_command
-from raylm.serving.locks import hold_application_lock, hold_serve_lock
+from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
@@ -125,10 +124,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
                 proxy = cleanup.enter_context(run_proxy(config, is_autoscaled=is_autoscaled))
                 children.temporary_folder = proxy.private_folder
                 begin_phase(describe_loading(plan))
-                # With this revision, `raylm deploy` can roll back to the server. It replaces those of an earlier one.
-                stored = revisions.add_revision([], plan)
-                revisions.write(config.app_name, stored)
-                cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan, stored)))
+                owner = claim_application(config.app_name)
+                cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan, owner)))
                 with suppress(OSError):  # the warnings of an earlier server, if there was one
                     find_warnings_file(config.app_name).unlink()
                 submit_application(build_application(plan), config)
@@ -151,14 +148,16 @@ def _check_application_is_new(plan: ServePlan) -> None:
     check_other_applications(plan)
 
 
-def _is_replaced(plan: ServePlan, stored: list[revisions.Revision]) -> bool:
-    """Returns whether another program has deployed an application under the name of the plan's. stored: the revisions
-    that this program has written."""
+def _is_replaced(plan: ServePlan, owner: bytes) -> bool:
+    """Returns whether another program has deployed an application under the name of the plan's.
+
+    owner: this program's id from `claim_application`. Serve's own commands don't claim, so versions are compared too.
+    """
     app_name = plan.config.app_name
     application = find_application(app_name)
     if application is None:
         return False
-    if revisions.read(app_name) != stored:
+    if read_owner(app_name) != owner:
         return True
     if not application.deployments:  # Serve creates them a moment after the application
         return False
@@ -168,8 +167,7 @@ def _is_replaced(plan: ServePlan, stored: list[revisions.Revision]) -> bool:
 
 @contextmanager
 def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callable[[], bool]) -> Iterator[None]:
-    """Deletes the application and its revisions at the end of the block, unless it has been replaced. Records its
-    processes first."""
+    """Deletes the application at the end of the block, unless it has been replaced. Records its processes first."""
     from ray import serve
 
     try:
@@ -182,5 +180,4 @@ def _delete_at_exit(app_name: str, children: ChildProcesses, is_replaced: Callab
             logger.info("stopping the server")
             if find_application(app_name) is not None:
                 serve.delete(app_name)
-            revisions.write(app_name, [])
         children.record()  # each change starts a new HAProxy process

@@ -6,11 +6,9 @@ was rejected: the same command would then give different servers.
 
 import json
 import shlex
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from typing import Any
 
-from raylm.config.base import flatten
 from raylm.config.serving import LimitsConfig, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
@@ -46,14 +44,6 @@ def list_explicit_settings(config: ServeConfig) -> set[str]:
     keys -= {key for key in ("adapter", "adapters") if getattr(config, key)}  # an entry can replace one by the other
     for index, entry in enumerate(config.models):
         keys |= {f"models.{index}.{name}" for name in entry.model_fields_set}
-    return keys
-
-
-def list_explicit_overrides(changes: Mapping[str, Any]) -> set[str]:
-    """Returns the same as `list_explicit_settings` for the settings of a command line. changes: dotted key -> value."""
-    keys = set(flatten(changes))
-    if "limits" in keys:
-        keys |= {f"limits.{name}" for name in LimitsConfig.model_fields}
     return keys
 
 

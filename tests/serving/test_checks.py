@@ -107,7 +107,7 @@ def test_a_relative_folder_is_made_absolute(tmp_path: Path, monkeypatch: pytest.
     model = write_model(tmp_path / "m")
     monkeypatch.chdir(tmp_path)
     found = plan(model="./m")
-    assert (found.models[0].args.model, found.config.models[0].model) == (model, model)
+    assert found.models[0].args.model == model
 
 
 def test_a_port_in_use_is_refused() -> None:

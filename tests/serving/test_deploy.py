@@ -16,17 +16,15 @@ import pytest
 from raylm.cli import main
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
-from raylm.errors import ConfigError, ModelError, ServingError
-from raylm.serving import revisions
+from raylm.errors import ServingError
 from raylm.serving.deploy import (
     _connect_to_cluster,
     delete_deployment,
     deploy_app,
-    roll_back,
+    list_deployments,
 )
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.revisions import Revision
 from raylm.utils.placement import Node
 from tests.serving.lora.support import build_adapter
 
@@ -65,7 +63,7 @@ def test_the_cluster_of_ray_start_is_found_by_its_record(tmp_path: Path, monkeyp
     assert addresses == ["10.0.0.1:6379", "10.0.0.1:6379", "10.0.0.2:6379"]
 
 
-def test_what_is_recorded_is_found_from_any_folder(
+def test_a_plan_names_files_that_are_found_from_any_folder(
     served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     models = tmp_path / "models"
@@ -83,15 +81,8 @@ def test_what_is_recorded_is_found_from_any_folder(
     assert "s3cret" not in json.dumps(stored)
     assert (stored["config"]["api_key_file"], len(stored["models"])) == (str(tmp_path / "key"), 3)
     monkeypatch.chdir("/")
-    revision = Revision(1, "", stored, has_key=True)
-    assert revision.describes(found)
-    again = plan_server(revision.load_config({}), [Node({"CPU": 8})])
-    assert again == found
-    (tmp_path / "key").write_text("other")
-    assert again.admission != plan_server(revision.load_config({}), [Node({"CPU": 8})]).admission
-    stored["config"]["chat_page"] = False  # stored by another version of raylm
-    with pytest.raises(ConfigError, match="unknown key chat_page"):
-        revision.load_config({})
+    again = plan(models=[model["args"] for model in stored["models"]], api_key_file=found.config.api_key_file)
+    assert again.models == found.models
 
 
 def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,35 +114,12 @@ os._exit(9)
         pass
 
 
-@pytest.fixture
-def remembered(ray_cluster: Any, served_model_dir: Path, tmp_path: Path) -> Iterator[list[Revision]]:
-    """Two versions that the cluster has stored, although no application runs. The model of the first one was
-    deleted."""
-    gone = tmp_path / "gone"
-    shutil.copytree(served_model_dir, gone)
-    for model in (gone, served_model_dir):
-        revisions.append(plan(model=str(model), name="m"))
-    shutil.rmtree(gone)
-    yield revisions.read("raylm")
-    revisions.write("raylm", [])
-
-
-def test_a_rollback_where_nothing_runs_uses_the_stored_revisions(remembered: list[Revision]) -> None:
-    for _ in range(2):  # and forgets nothing when it fails
-        with pytest.raises(ModelError, match="gone"):
-            roll_back()
-    assert revisions.read("raylm") == remembered
-
-
-def test_a_deployment_that_fails_where_nothing_runs_forgets_nothing(
-    remembered: list[Revision], served_model_dir: Path
-) -> None:
+def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         with pytest.raises(ServingError, match="port"):
             deploy_app(ServeConfig(model=str(served_model_dir), port=taken.getsockname()[1]))
-    assert revisions.read("raylm") == remembered
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,7 @@ import pytest
 from raylm.cli import main
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig, load_serve_config
 from raylm.errors import ServingError
-from raylm.serving import build_app, revisions
+from raylm.serving import build_app
 from raylm.serving.application import _make_model_deployment, build_application
 from raylm.serving.deploy import (
     _replace_application,
@@ -19,8 +18,8 @@ from raylm.serving.deploy import (
     deploy_app,
     list_deployments,
     plan_deployment,
-    roll_back,
 )
+from raylm.serving.locks import claim_application
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
@@ -43,7 +42,6 @@ def url(serve_url: str) -> Iterator[str]:
     yield serve_url
     for name in serve.status().applications:
         serve.delete(name)
-        revisions.write(name, [])
 
 
 @pytest.fixture
@@ -64,12 +62,9 @@ def start(app: Any, status: str, name: str = DEFAULT_APP_NAME, route_prefix: str
     wait_until(has_status, f"the application is {status}", interval_s=0.2)
 
 
-def test_an_application_without_history_keeps_its_key(url: str, served_model_dir: Path, key_file: str) -> None:
-    """Its engines wait for CPUs, so only Serve knows their arguments. The history is that of a former application."""
+def test_an_application_started_by_serve_keeps_its_key(url: str, served_model_dir: Path, key_file: str) -> None:
+    """Its engines wait for CPUs, so only Serve knows their arguments."""
     model = str(served_model_dir)
-    for _ in range(2):
-        revisions.append(plan_server(ServeConfig(model=model, name="m", api_key_file="none")))
-    stored = revisions.read(DEFAULT_APP_NAME)
     models = [{"model": model, "name": "m"}, {"model": model, "name": "other"}]
     start(
         build_app(
@@ -81,9 +76,6 @@ def test_an_application_without_history_keeps_its_key(url: str, served_model_dir
     )
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other"):
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
-    with pytest.raises(ServingError, match="its API keys"):
-        roll_back()
-    assert revisions.read(DEFAULT_APP_NAME) == stored
     assert list_deployments()[0].models == [["m"], ["other"]]
     plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
 
@@ -135,7 +127,7 @@ def test_an_application_of_another_program_is_never_changed(url: str, served_mod
     waiting = serve.deployment(name="engine", ray_actor_options={"num_cpus": 99}, graceful_shutdown_timeout_s=0)
     start(waiting(lambda: None).bind(), "DEPLOYING", route_prefix="/a/health")
     config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)
-    for command in (lambda: deploy_app(config), roll_back, delete_deployment):
+    for command in (lambda: deploy_app(config), delete_deployment):
         with pytest.raises(ServingError, match="application 'raylm' that raylm has not made"):
             command()
     for prefix, problem in (("/a/health", "is in use by"), ("/a", "would lose requests to")):
@@ -164,18 +156,16 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
         assert "delete" not in str(refusal.value).lower()
     plan_endpoint(load_serve_config(model, ["route_prefix=/a/b"]))
     upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a"]))
-    for command in (roll_back, delete_deployment):
-        with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
-            command()
+    with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
+        delete_deployment()
     assert main(["deploy", "--delete", "app_name="]) == 2
     assert "app_name: is empty" in capsys.readouterr().err
     running = read_running_plans("support")[0]
-    stored = revisions.add_revision([], running)
-    revisions.write("support", stored)
-    assert not _is_replaced(running, stored)
-    assert _is_replaced(upgrade, stored)  # so a `raylm serve` with this plan would leave the application
-    revisions.write("support", [replace(stored[0], at="2030-01-01T00:00:00Z")])
-    assert _is_replaced(running, stored)
+    owner = claim_application("support")
+    assert not _is_replaced(running, owner)
+    assert _is_replaced(upgrade, owner)  # so a `raylm serve` with this plan would leave the application
+    claim_application("support")
+    assert _is_replaced(running, owner)
     assert main(["deploy", "--status", "--json"]) == 0
     [listed] = json.loads(capsys.readouterr().out)["applications"]
     assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])
