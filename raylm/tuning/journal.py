@@ -196,9 +196,9 @@ def read_journal(sweep_dir: Path) -> SweepState:
     for number, text in enumerate(lines, start=1):
         try:
             line = json.loads(text)
-            if line.get("format", FORMAT) != FORMAT:  # `attempt` has the format
-                raise RunDirError(str(sweep_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
             if line["event"] == "attempt":
+                if line["format"] != FORMAT:
+                    raise RunDirError(str(sweep_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
                 state.seconds += last_event_time - attempt_start
                 attempt_start = line["time"]
             last_event_time = line["time"]

@@ -22,7 +22,6 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.checks import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
-from raylm.tuning.journal import read_journal
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.utils.cluster import is_local
@@ -78,7 +77,6 @@ class TrialConfigs:
         assert isinstance(self.config.base, dict)  # `inline_base` has read the file
         self._base = flatten_overrides(self.config.base)
         self._checked_settings: set[str] = set()
-        state = read_journal(sweep_dir)
         self._check_keys()
         first_config = self._build_first_config()
         self.base_settings = {

@@ -6,7 +6,6 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,6 @@ from raylm.serving.deploy import (
     _connect_to_cluster,
     delete_deployment,
     deploy_app,
-    list_deployments,
 )
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server

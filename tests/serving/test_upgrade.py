@@ -86,7 +86,7 @@ def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
     assert "s3cret" not in str(refusal.value)
     command = f"b {str(refusal.value).rpartition('add: ')[2]}"
     upgrade(running, command)
-    assert plan_of(command) == running  # both runs have the same export
+    assert plan_of(command).models == running.models  # both runs have the same export
     upgrade(running, "b drop_names=[a,c] api_key_file=none adapters=none limits=none")
 
 

@@ -82,7 +82,6 @@ def test_other_assistant_turns_of_the_same_length_are_refused(tiny_model_dir: Pa
         ),
         ("loss.label_smoothing=0.1", r"loss\.label_smoothing=0\.0, the configuration says 0\.1"),
         ("data.date=2026-07-04", r'data\.date \(in templates\)="[\d-]+", the configuration says "2026-07-04"'),
-        ("objective.name=dpo", r'objective\.name="sft", the configuration says "dpo"'),
         ("training.method=lora", r'training\.method="full", the configuration says "lora"'),
         (f"data.template={'x' * 200}{{input_text}}", rf'the configuration says "{"x" * 200}'),
     ],

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import RunDirError
+from raylm.runs.attempts import FORMAT
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, TrialReport, read_journal
 
 
@@ -47,10 +48,10 @@ def test_nan_and_infinity_are_never_the_best(tmp_path: Path) -> None:
 def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: Path) -> None:
     """Ended trials stay ended. An incomplete last line is ignored and overwritten."""
     journal = Journal(tmp_path)
-    journal.write("attempt", folder="/first", metric="eval/loss")
+    journal.write("attempt", format=FORMAT, folder="/first", metric="eval/loss")
     write_reports(journal, 0, [1.0])
     journal.write("end", number=0, state="finished", reason="", is_lost=False)
-    journal.write("attempt", folder="/second", metric="eval/loss")
+    journal.write("attempt", format=FORMAT, folder="/second", metric="eval/loss")
     write_reports(journal, 1, [1.0])
     journal.write("end", number=1, state="failed", reason="out of memory", is_lost=False)
     write_reports(journal, 2, [1.0, 0.5])
@@ -75,9 +76,8 @@ def test_trials_that_were_running_when_the_driver_died_are_unfinished(tmp_path: 
 
 
 def test_a_damaged_line_in_the_middle_is_an_error(tmp_path: Path) -> None:
-    (tmp_path / JOURNAL_FILE).write_text(
-        '{"event": "attempt", "time": 1.0, "folder": "", "metric": ""}\n{"eve\n{"event": "attempt", "time": 2.0}\n'
-    )
+    line = json.dumps({"event": "attempt", "time": 1.0, "format": FORMAT, "folder": "", "metric": ""})
+    (tmp_path / JOURNAL_FILE).write_text(f"{line}\n{line[:5]}\n{line}\n")
     with pytest.raises(RunDirError, match=r"journal\.jsonl:2: is damaged"):
         read_journal(tmp_path)
 
@@ -126,7 +126,9 @@ def test_a_full_disk_leaves_no_part_of_a_line(tmp_path: Path) -> None:
 
 
 def test_wall_time_excludes_the_time_between_attempts(tmp_path: Path) -> None:
-    attempts = [{"event": "attempt", "time": at, "folder": "", "metric": ""} for at in (0.0, 100.0, 1000.0)]
+    attempts = [
+        {"event": "attempt", "time": at, "format": FORMAT, "folder": "", "metric": ""} for at in (0.0, 100.0, 1000.0)
+    ]
     trials = [{"event": "trial", "time": at, "number": at, "settings": {}} for at in (30, 130)]
     lines = [attempts[0], trials[0], attempts[1], trials[1], attempts[2]]
     (tmp_path / JOURNAL_FILE).write_text("".join(json.dumps(line) + "\n" for line in lines))

@@ -9,6 +9,7 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
+from raylm.runs.attempts import FORMAT
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.journal import Journal
@@ -100,7 +101,7 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
     trials = [write_run(sweep / f"trials/000{number}", [1], last_phase="training") for number in range(2)]
     (sweep / "sweep.yaml").write_text("metric: eval/accuracy\nmode: max\n")
     journal = Journal(sweep)
-    journal.write("attempt", folder="/", metric="eval/accuracy")
+    journal.write("attempt", format=FORMAT, folder="/", metric="eval/accuracy")
     for number, value in enumerate([0.5, 0.75]):
         journal.write("trial", number=number, settings={"lora.rank": 8 << number})
         journal.write("start", number=number)
