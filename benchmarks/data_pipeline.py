@@ -142,7 +142,6 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
             "training": {"max_steps": max_steps, "global_batch_size": GLOBAL_BATCH_SIZE},
         }
         started = stack.enter_context(start_run(resolve(load_config(TrainConfig, sections, settings))))
-        assert started.data is not None
         prepared = started.data.prepared
         order = started.data.order
         fetch = stack.enter_context(run_feeder(started.job, prepared)) if order.needs_feeder else None

@@ -66,7 +66,6 @@ if TYPE_CHECKING:
     from raylm.training.planning.plan import Plan
     from raylm.training.replay import Replay
     from raylm.training.run import TrainResult
-    from raylm.training.session import Session
     from raylm.tuning.results import SweepResult
     from raylm.ui.server.run import UiEndpoint
     from raylm.weights.gguf_export import GgufResult
@@ -131,7 +130,6 @@ __all__ = [
     "SearchConfig",
     "ServeConfig",
     "ServingError",
-    "Session",
     "SourceConfig",
     "SpeculationConfig",
     "StepResult",
@@ -212,7 +210,6 @@ _CLASSES = {
     "raylm.training.planning.plan": ["Plan"],
     "raylm.training.replay": ["Replay"],
     "raylm.training.run": ["TrainResult"],
-    "raylm.training.session": ["Session"],
     "raylm.tuning.results": ["SweepResult"],
     "raylm.ui.server.run": ["UiEndpoint"],
     "raylm.weights.gguf_export": ["GgufResult"],

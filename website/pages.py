@@ -107,8 +107,6 @@ def _adapt_markdown(text: str, source: Path) -> str:
 def _add_docstrings(section: str) -> str:
     """Appends mkdocstrings' entry for each name in the table of a section, and links the names to their entries."""
     entries = "".join(f"\n::: {name}\n" for name in _API_NAME.findall(section))
-    # Users call no other constructor with arguments of its own. Those of results would only repeat the fields.
-    entries = entries.replace("raylm.Session\n", "raylm.Session\n    options: {merge_init_into_class: true}\n")
     return _API_NAME.sub(r"| [`\1`][\1]", section) + entries + "\n"
 
 

@@ -137,7 +137,7 @@ EvalSources = Annotated[
 class DataConfig(BaseConfig):
     """Datasets, and how their rows become packed sequences of tokens."""
 
-    train: Sources
+    train: Sources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""

@@ -113,8 +113,6 @@ def search_training_rows(
 def _list_complete_stages(run: RunDir) -> list[Stage]:
     """Raises RunDirError unless the run has records of all its steps."""
     stages = list_stages(run)
-    if any(stage.attempt.is_session for stage in stages):
-        raise RunDirError(str(run.path), "has no record of the rows of a session.")
     if not stages or stages[0].first_step:
         raise RunDirError(str(run.path), "has no record of the rows of its first steps.")
     return stages

@@ -97,8 +97,6 @@ class RolloutRequest(NamedTuple):
     key: str | None
     """Identifies the request, and determines its seed. None selects greedy decoding."""
     num_generations: int
-    max_tokens: int | None = None
-    """A limit below `rollout.max_tokens`."""
 
 
 def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
@@ -130,8 +128,6 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
 
 class EnginePool:
     """Distributes work to the engines of a run."""
-
-    progress = ""
 
     def __init__(self, actors: "Sequence[ActorHandle]") -> None:
         """actors: of RolloutEngine."""
@@ -230,7 +226,7 @@ class RolloutEngine:
                 await self._engine.wake_up()
                 self._is_sleeping = False
             if self._loaded_weights is None:
-                # Only the model matters. A session has a section `rollout` without rewards, which is not valid.
+                # Only the model matters, and JSON can't carry the Python objects in these sections.
                 config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
                 await init_weight_transfer(self._engine, {"config": config.model_dump_json()})
             if self._loaded_weights is None or weights.folder > self._loaded_weights.folder:
@@ -266,7 +262,7 @@ class RolloutEngine:
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
-        requested = make_final_only_params(n=request.num_generations, max_tokens=request.max_tokens)
+        requested = make_final_only_params(n=request.num_generations, max_tokens=None)
         params = self._make_sampling_params(requested, request.key)
         ids = request.prompt.ids
         outputs = [

@@ -84,8 +84,6 @@ def _updates_differ(before: Attempt, now: Attempt) -> bool:
     schedules."""
     if any(before.fingerprint[key] != now.fingerprint[key] for key in ("optimizer", "schedule")):
         return True
-    if before.num_steps is None or now.num_steps is None:  # a session
-        return True
     schedule = ScheduleConfig.model_validate(now.fingerprint["schedule"])
     return any(
         compute_learning_rate_factor(schedule, step, before.num_steps)

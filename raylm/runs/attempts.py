@@ -8,7 +8,6 @@ it. The cost is about 10 kB per attempt.
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -45,14 +44,14 @@ class DatasetRecord:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One start of a run, by `raylm train`, a sweep or a session. It contains no secrets."""
+    """One start of a run, by `raylm train` or a sweep. It contains no secrets."""
 
     number: int
     """Position in attempts.jsonl, from 0."""
     first_step: int
     """Number of steps that were done before: those of the checkpoint that it starts from."""
-    num_steps: int | None
-    """Last step of the run as this attempt has planned it. None for a session."""
+    num_steps: int
+    """Last step of the run as this attempt has planned it."""
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
     fingerprint: Mapping[str, Any]
@@ -61,7 +60,7 @@ class Attempt:
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
     datasets: Sequence[DatasetRecord] = ()
     input_profile: InputProfile | None = None
-    """What nearly all training rows have in common. None if they are not chats, and for sessions and agents."""
+    """What nearly all training rows have in common. None if they are not chats, and for agents."""
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
     origin: str | None = None
@@ -79,11 +78,6 @@ class Attempt:
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
         profile = msgspec.convert(line.get("input_profile"), InputProfile | None)
         return cls(**{**line, "datasets": datasets, "input_profile": profile})
-
-    @property
-    def is_session(self) -> bool:
-        """Whether the user's own training loop has taken the steps, with `raylm.Session`."""
-        return self.num_steps is None
 
     def load_config(self) -> TrainConfig:
         """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""
@@ -111,12 +105,6 @@ def append_attempt(run_dir: Path, attempt: Attempt) -> None:
     with path.open("a", encoding="utf-8") as file:
         separator = "" if is_complete else "\n"
         file.write(separator + json.dumps(asdict(attempt)) + "\n")
-
-
-def count_session_steps(history: Sequence[Attempt], step: int) -> int:
-    """Returns how many of the first `step` steps sessions have taken. history: the attempts that have led there."""
-    borders = pairwise([*(attempt.first_step for attempt in history), step])
-    return sum(end - first for attempt, (first, end) in zip(history, borders, strict=True) if attempt.is_session)
 
 
 def describe_changes(before: Attempt, now: Attempt) -> list[str]:

@@ -22,8 +22,6 @@ from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
 
-OPEN_END = 10**9
-"""Number of steps of a `raylm.Session`, whose end is unknown."""
 POLL_S = 0.5
 FIRST_INTERVAL_S = 5.0
 """Seconds between the first log lines. Each interval is twice as long as the previous one, up to a maximum."""
@@ -132,12 +130,10 @@ class _RunProgress:
         if not self._newest:
             return f"{self._phase}  {elapsed}"
         step = self._newest["step"]
-        has_end = self._num_steps < OPEN_END
         values = {name: self._newest.get(f"train/{name}") for name in ("loss", "accuracy")}
         if self._reward is not None:  # the loss of a policy gradient does not show progress
             values = {"reward": self._reward}
-        total = f"/{self._num_steps}" if has_end else ""
-        parts = [f"step {step}{total}", *_format_values(values)]
+        parts = [f"step {step}/{self._num_steps}", *_format_values(values)]
         if speed := self._newest.get("train/tokens_per_second"):
             parts.append(f"{speed:,.0f} tokens/s")
         parts.append(elapsed)
@@ -146,8 +142,7 @@ class _RunProgress:
             if self._model:
                 parts.append(f"model: {self._model}")
             return "  ".join(parts)
-        if has_end:
-            parts.append(f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left")
+        parts.append(f"{format_duration((self._num_steps - step) * self._newest['train/step_s'])} left")
         if self._phase != "training":
             parts.append(f"({self._phase})")
         return "  ".join(parts)

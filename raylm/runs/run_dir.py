@@ -176,7 +176,7 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
         entry = path / name
         if name in _CHECKPOINT_FOLDERS:
             folders = list_checkpoint_folders(entry)
-            # A name of `Session.save` would otherwise mean a checkpoint of the next run.
+            # A leftover link would point to a checkpoint of the next run.
             links = [link for link in entry.glob("*") if link.is_symlink() and entry / link.readlink() in folders]
             _delete([*links, *folders, *entry.glob(".step-*")])
         elif name in _MODEL_FOLDERS and entry.is_dir():

@@ -9,5 +9,5 @@ this order:
 4. In a worker, worker/loop.py takes the steps (step.py) with a strategy (strategies/) and calls the callbacks/.
 5. export.py writes the trained model.
 
-session.py (`raylm.Session`) and replay.py (`raylm replay`) start runs in the same way.
+replay.py (`raylm replay`) starts runs in the same way.
 """

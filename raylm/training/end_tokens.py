@@ -145,7 +145,7 @@ def _select_ends_in_data(
     end_ids: list[int], tokenizer: "PreTrainedTokenizerBase", files: Sequence[SourceFile], role_map: Mapping[str, str]
 ) -> list[int]:
     """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
-    end token, unless it is a rendered conversation. Sessions, remote files and many files count as conversations."""
+    end token, unless it is a rendered conversation. Remote files and many files count as conversations."""
     if not 0 < len(files) <= _MAX_FILES or any(get_scheme(file.path) for file in files):
         return end_ids
     used_ids = {tokenizer.eos_token_id}

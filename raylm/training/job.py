@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
     from raylm.data.cache import Cache
     from raylm.rollouts.collector import RolloutCollector
-    from raylm.rollouts.engine import EnginePool
     from raylm.utils.imports import Pickled
 
 Report = Callable[[dict[str, float], Path | None], None]
@@ -53,8 +52,6 @@ class WorkerJob:
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
     """The attempts that have made `start_from`, and then this one."""
-    session_steps: int = 0
-    """Steps that sessions have taken before. They count in `num_steps`, but not in the data and in the schedule."""
     replay: ReplaySpan | None = None
     is_trial: bool = False
     """Whether the run is a trial of a sweep, whose `checkpoint.interval_steps` is the interval of its reports."""
@@ -64,34 +61,15 @@ class WorkerJob:
         """Number of this attempt."""
         return self.attempts[-1].number if self.attempts else 0
 
-    @property
-    def num_planned_steps(self) -> int:
-        """Number of steps of the data and of the schedule."""
-        return self.num_steps - self.session_steps
-
-    def count_planned_steps(self, checkpoint: Path | None) -> int:
-        """Returns the number of steps of the data that a checkpoint has taken."""
-        if checkpoint is None:
-            return 0
-        return read_meta(checkpoint).step - self.session_steps
+    def read_start_step(self) -> int:
+        """Returns the step of `start_from`, or 0 without a checkpoint."""
+        return read_meta(self.start_from).step if self.start_from else 0
 
     def read_window_start(self) -> "WindowStart":
         """Returns where the data begin that the steps after `start_from` need."""
         from raylm.data.batching.sampler import WindowStart
 
         return WindowStart(*read_meta(self.start_from).window_start) if self.start_from else WindowStart()
-
-
-@dataclass(frozen=True, slots=True)
-class SessionCalls:
-    """Connection of a worker to `raylm.Session`."""
-
-    receive: Callable[[Callable[[str], None]], tuple[str, dict[str, Any]]]
-    """Waits for the next call, and returns its name and keyword arguments. Its argument is `Run.heartbeat`."""
-    reply: Callable[[object], None]
-    """Sends the result of a call, or its error."""
-    start_engines: "Callable[[], EnginePool] | None"
-    """Starts the vLLM engines for `Session.sample`. None except on rank 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,10 +86,8 @@ class WorkerData:
     """Starts the vLLM engines that generate rollouts. None except on rank 0."""
     send: Callable[[Path], None] | None = None
     """Moves a file to the run directory of rank 0. None if this rank sees that directory."""
-    session: "SessionCalls | None" = None
-    """The calls of `raylm.Session`, which take the steps."""
     find_window_start: Callable[[int], tuple[int, ...]] = lambda step: ()
-    """Returns `CheckpointMeta.window_start` for a number of steps of the data."""
+    """Returns `CheckpointMeta.window_start` for a step."""
     report: Report | None = None
     """Reports to Ray Train. None if it has no controller, because the only worker runs in the driver."""
 

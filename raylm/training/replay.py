@@ -123,11 +123,6 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
     for stage in list_stages(run):
         if stage.first_step >= step or (stage.last_step is not None and stage.last_step <= start):
             continue
-        if stage.attempt.is_session:
-            problem = f"step {step} cannot be repeated: a session has taken step {max(start, stage.first_step) + 1}."
-            raise RunDirError(
-                str(run.path), problem, "Its rows and its loss come from your training loop, so run that again."
-            )
         if stages and stages[-1].attempt.takes_same_steps(stage.attempt):
             previous = stages.pop()
             attempt = replace(stage.attempt, origin=previous.attempt.origin)

@@ -50,7 +50,6 @@ class ResolvedRun:
     """The settings with absolute paths, the commits of hub models, and the date of the run's first start."""
     tokenizer: "TokenizerSource"
     train_files: tuple[SourceFile, ...]
-    """Empty for a session."""
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
     """Setting that names code of the user -> digest of this code."""

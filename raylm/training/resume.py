@@ -52,12 +52,8 @@ class ResumePoint:
         `fingerprint` does not have yet are not compared."""
         if self.unsaved:
             check_fingerprint(run.path, self.unsaved, fingerprint, remedy=f"Restore it. Or: {_START_AGAIN}")
-        if not self.checkpoint:
-            return
-        check_fingerprint(self.checkpoint, read_meta(self.checkpoint), fingerprint)
-        training_attempts = [attempt for attempt in self.history if not attempt.is_session]
-        if training_attempts:  # the checkpoint of a later session does not describe the data
-            check_fingerprint(self.checkpoint, training_attempts[-1], fingerprint)
+        if self.checkpoint:
+            check_fingerprint(self.checkpoint, read_meta(self.checkpoint), fingerprint)
 
 
 def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
@@ -89,18 +85,16 @@ def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]
     if location is None:
         unsaved = _find_unsaved(run) if config.training.resume else None
         return dict(unsaved.fingerprint) if unsaved else {}
-    meta = _read_any_meta(location)
-    fingerprints = [*(attempt.fingerprint for attempt in meta.attempts), meta.fingerprint]
-    return {key: value for fingerprint in fingerprints for key, value in fingerprint.items()}
+    return dict(_read_any_meta(location).fingerprint)
 
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:
-    """Returns the last attempt with datasets among those that `training.resume` continues, or None. Raises
-    CheckpointError."""
+    """Returns the last attempt that `training.resume` continues, or None. Raises CheckpointError."""
     location = locate_checkpoint(config, run) or find_origin(config, run)
     if location is None:
         return _find_unsaved(run) if config.training.resume else None
-    return next((attempt for attempt in reversed(_read_any_meta(location).attempts) if not attempt.is_session), None)
+    attempts = _read_any_meta(location).attempts
+    return attempts[-1] if attempts else None
 
 
 def _read_any_meta(location: str) -> CheckpointMeta:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, ConfigError
+from raylm.errors import ClusterError
 from raylm.models.export.probe import read_probe
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.mirror import copy_results
@@ -117,14 +117,11 @@ def run_training(
 
     start_time: Unix time from which `training.max_time_s` counts. Default: now.
     """
-    if not config.data.train:
-        raise ConfigError("data.train", "is empty.", "Name a dataset, such as data.train=rows.jsonl.")
     pickled = pickle_callbacks(callbacks)
     resolved = check_run(config)
     if start_time and config.training.max_time_s is not None:
         resolved = replace(resolved, deadline=start_time + config.training.max_time_s)
     with start_run(resolved) as started:
-        assert started.data is not None
         run = started.job.run
         events = EventsWriter(run.path)
         with stop_on_signals(run.path), send_metrics(resolved.config, run.path):
@@ -169,7 +166,6 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerR
     from raylm.training.feeder import collect_reports, run_feeder
     from raylm.training.launch.ray_train import TrainData, fit
 
-    assert started.data is not None
     job = started.job
     planned = started.data
     prepared = planned.prepared

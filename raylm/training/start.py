@@ -1,4 +1,4 @@
-"""Starts a run: `raylm.train`, `raylm.Session`, a trial of a sweep and `raylm replay` all call `start_run`.
+"""Starts a run: `raylm.train`, a trial of a sweep and `raylm replay` all call `start_run`.
 
 The order is fixed: lock the run directory, compare the settings with the earlier run, connect to Ray, place the
 workers, read the first window, compare the data. Only then does the run directory change, so a refused attempt changes
@@ -24,18 +24,11 @@ from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
 from raylm.models.export.input_profile import InputProfile
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
-from raylm.runs.attempts import (
-    Attempt,
-    DatasetRecord,
-    append_attempt,
-    count_session_steps,
-    describe_changes,
-    read_attempts,
-)
+from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
 from raylm.runs.checkpoints.layout import WINDOWS
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
-from raylm.runs.progress import OPEN_END, watch_run
+from raylm.runs.progress import watch_run
 from raylm.runs.run_dir import SUMMARY_FILE, RunDir, begin_run, dump_stored_settings, open_run_dir
 from raylm.training.checks import check_device
 from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
@@ -69,18 +62,17 @@ class PlannedData:
 
 @dataclass(frozen=True, slots=True)
 class StartedRun:
-    """A run whose workers can start. data: None for a session, which gets its rows from the user."""
+    """A run whose workers can start."""
 
     job: WorkerJob
     resources: Resources
-    data: PlannedData | None
+    data: PlannedData
 
 
 @contextmanager
 def start_run(
     resolved: ResolvedRun,
     *,
-    engines: RolloutConfig | None = None,
     prepared: PreparedData | None = None,
     resources: Resources | None = None,
     wait_s: float = 0.0,
@@ -89,7 +81,6 @@ def start_run(
     """Starts an attempt of a run. Within the block, the run directory is locked, Ray is connected, and the progress is
     shown. Raises RaylmError.
 
-    engines: the settings of a session's vLLM engines, which need resources too.
     prepared, resources: the data and the resources, if a sweep already has them for all its trials.
     wait_s: time to wait for another process that uses the run directory.
     is_trial: see `WorkerJob.is_trial`.
@@ -106,15 +97,12 @@ def start_run(
             connect_to_ray(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)),
             work_folder(run.path / "copied-rows") as scratch,
         ):
-            with_engines = config.model_copy(update={"rollout": engines or config.rollout})
-            resources = resources or find_resources(with_engines, run)
+            resources = resources or find_resources(config, run)
             check_device(config, on_gpu=resources.use_gpu)
-            data = None
-            if resolved.train_files:
-                if prepared is None or not prepared.fits(config):
-                    events.write("tokenizing")
-                    prepared = prepare_data(resolved, run.start, scratch)
-                data = _plan_data(resolved, prepared)
+            if prepared is None or not prepared.fits(config):
+                events.write("tokenizing")
+                prepared = prepare_data(resolved, run.start, scratch)
+            data = _plan_data(resolved, prepared)
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
             _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
@@ -123,10 +111,9 @@ def start_run(
             begin_run(config, run)
             set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
             append_attempt(run.path, attempt)
-            if data:
-                _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
-                write_piece_list(run, data.prepared.dataset)
-                data.write_summary(run, data.prepared.report)
+            _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
+            write_piece_list(run, prepared.dataset)
+            data.write_summary(run, prepared.report)
             yield StartedRun(job, resources, data)
 
 
@@ -175,24 +162,17 @@ def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
     return PlannedData(prepared, order)
 
 
-def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedData | None, *, number: int) -> Attempt:
+def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedData, *, number: int) -> Attempt:
     config = resolved.config
-    attempt = Attempt(
+    versions = [fingerprint_content(file) for file in resolved.train_files]
+    return Attempt(
         number=number,
         first_step=point.step,
-        num_steps=None,
+        num_steps=data.order.num_steps,
         settings=dump_stored_settings(config),
-        fingerprint=compute_settings_fingerprint(config),
         code=resolved.code,
         origin=point.origin,
         time=round(time.time(), 3),
-    )
-    if data is None:
-        return attempt
-    versions = [fingerprint_content(file) for file in resolved.train_files]
-    return replace(
-        attempt,
-        num_steps=count_session_steps(point.history, point.step) + data.order.num_steps,
         fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
         datasets=tuple(_describe_datasets(data.prepared)),
         input_profile=_build_input_profile(config.rollout, data.prepared),
@@ -212,29 +192,18 @@ def _build_input_profile(rollout: RolloutConfig | None, prepared: PreparedData) 
     return prepared.report.inputs.build_profile(prepared.report.used, is_sample=not prepared.is_fully_read)
 
 
-def _make_job(
-    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PlannedData | None, attempt: Attempt
-) -> WorkerJob:
+def _make_job(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PlannedData, attempt: Attempt) -> WorkerJob:
     config = resolved.config
     # Workers read no data files, and Ray shows their arguments in its dashboard.
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
-    job = WorkerJob(
+    return WorkerJob(
         config=config.model_copy(update={"data": data_config}),
         run=run,
-        num_steps=OPEN_END,
-        steps_per_epoch=(OPEN_END,),
+        num_steps=data.order.num_steps,
+        steps_per_epoch=data.order.steps_per_epoch,
         fingerprint=dict(attempt.fingerprint),
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
-    )
-    if data is None:
-        return job
-    session_steps = count_session_steps(point.history, point.step)
-    return replace(
-        job,
-        num_steps=session_steps + data.order.num_steps,
-        steps_per_epoch=data.order.steps_per_epoch,
-        session_steps=session_steps,
         deadline=resolved.deadline,
         reference_caches=make_reference_caches(config, run),
     )
@@ -244,17 +213,11 @@ def _log_resume(job: WorkerJob, point: ResumePoint, earlier: list[Attempt]) -> N
     """Logs what has changed since the last attempt, and the step with which the run continues."""
     attempt = job.attempts[-1]
     before = [*point.history, *earlier]
-    if before and before[-1].is_session == attempt.is_session:
+    if before:
         for change in describe_changes(before[-1], attempt):
             logger.info("since the last start: %s", change)
     if not point.checkpoint:
         return
-    if attempt.is_session:
-        logger.info("resuming from %s", point.checkpoint)
-        return
-    previous_num_steps = None
-    if before and before[-1].num_steps is not None:
-        previous_num_steps = before[-1].num_steps - job.session_steps
-    progress = describe_resume(job.config, point.step - job.session_steps, job.num_planned_steps, previous_num_steps)
-    after_session = f", after {job.session_steps} in a session" if job.session_steps else ""
-    logger.info("resuming from %s: %s%s", point.checkpoint, progress, after_session)
+    previous_num_steps = before[-1].num_steps if before else None
+    progress = describe_resume(job.config, point.step, job.num_steps, previous_num_steps)
+    logger.info("resuming from %s: %s", point.checkpoint, progress)

@@ -54,7 +54,6 @@ class RunningTrial:
         self._run = self._started.job.run
         self._num_steps = self._started.job.num_steps
         planned = self._started.data
-        assert planned is not None
         self._tokens_per_step = planned.order.compute_mean_per_step(planned.prepared.table.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)

@@ -100,7 +100,7 @@ def connect_to_ray(
 
 
 class _Connection:
-    """A connection that several blocks use, such as those of two `raylm.Session`. The last one that ends closes it."""
+    """A connection that several blocks use, such as calls in two threads. The last one that ends closes it."""
 
     def __init__(self, context: AbstractContextManager[None]) -> None:
         self._context = context

@@ -1,7 +1,6 @@
 """Errors that stop a started run say how to continue. Each test follows this advice to the end of the run.
 
-Those of rewards and agents are in tests/rollouts/test_collector.py and test_online.py, and that of a session whose
-worker is lost in tests/training/test_session.py.
+Those of rewards and agents are in tests/rollouts/test_collector.py and test_online.py.
 """
 
 import errno

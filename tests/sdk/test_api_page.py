@@ -18,7 +18,7 @@ All public names, generated from their docstrings. Everything else in the packag
 `raylm.__version__` is the version. `help(raylm.train)` prints a full entry. On the site of `make docs`, the entries
 follow each table. [Python and notebooks](python.md) is the introduction.
 """
-SECTIONS = ("Functions", "Sessions and callbacks", "Results", "Errors", "Configurations")
+SECTIONS = ("Functions", "Callbacks", "Results", "Errors", "Configurations")
 
 
 def find_module(name: str) -> str:
@@ -29,8 +29,7 @@ def find_module(name: str) -> str:
 def find_section(name: str) -> str:
     prefixes = {
         "raylm.sdk.": "Functions",
-        "raylm.training.session": "Sessions and callbacks",
-        "raylm.training.callbacks.": "Sessions and callbacks",
+        "raylm.training.callbacks.": "Callbacks",
         "raylm.errors": "Errors",
         "raylm.config.": "Configurations",
     }

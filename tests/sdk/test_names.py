@@ -62,7 +62,7 @@ def test_a_function_documents_arguments_result_errors_and_an_example(name: str) 
 
 def test_results_have_examples_and_those_of_configurations_run() -> None:
     results = [name for name in NAMES if name not in FUNCTIONS and issubclass(getattr(raylm, name), ReadableResult)]
-    assert [name for name in (*results, "Callback", "RaylmError", "Session") if not read_example(name)] == []
+    assert [name for name in (*results, "Callback", "RaylmError") if not read_example(name)] == []
     for config_class in COMMAND_CONFIGS.values():
         variables: dict[str, typing.Any] = {"raylm": raylm}
         exec(read_example(config_class.__name__), variables)

@@ -188,9 +188,9 @@ def test_different_end_tokens_of_model_and_teacher_are_reported(
 
 def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:
     tokenizer = build_tokenizer()
-    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train=())) == [IM_END]
+    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train="rows.jsonl")) == [IM_END]
     tokenizer.chat_template = None
-    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train=(), template="chatml")) == [IM_END]
+    assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train="rows.jsonl", template="chatml")) == [IM_END]
     section = DataConfig.model_validate({"train": [{"path": "a.json", "template": "chatml"}]})
     assert collect_end_token_ids(tokenizer, "tiny", section) == [IM_END]
 

@@ -140,7 +140,7 @@ def test_each_attempt_is_recorded_and_its_changes_are_logged(
 def test_a_checkpoint_that_has_a_name_is_kept(start: Start) -> None:
     job = start()
     first, *_, last = (save(job, step) for step in (1, 2, 3))
-    first.with_name("before-rl").symlink_to(first.name)  # as `Session.save` does
+    first.with_name("before-rl").symlink_to(first.name)
     prune_checkpoints(job.run.checkpoints, keep_last=1, keep_best=False)
     assert list_checkpoints(job.run.checkpoints) == [first, last]
 
@@ -324,7 +324,6 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     resolved = check_run(load_config(TrainConfig, settings))
     write_rows(tmp_path / "a.jsonl", "late")
     with start_run(resolved) as started:
-        assert started.data is not None
         assert started.data.prepared.report.used == 16
     assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
 

@@ -30,7 +30,7 @@ print("continues", flush=True)
 first = cluster.connect_to_ray(None, num_cpus=1)
 first.__enter__()
 with cluster.connect_to_ray(None, num_cpus=1):
-    first.__exit__(None, None, None)  # as the older one of two sessions: Ray stays for the other
+    first.__exit__(None, None, None)  # Ray stays up for the other block
     next(child for child in psutil.Process().children(recursive=True) if "gcs_server" in child.name()).kill()
     time.sleep(30)
 """

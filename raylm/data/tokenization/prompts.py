@@ -153,7 +153,7 @@ def serialize_reward_arguments(
 
 def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
     """Returns the control tokens that end an assistant turn with the templates of the datasets, or with
-    `data.template`, which sessions and agents use. name: name of the model."""
+    `data.template`, which agents use. name: name of the model."""
     settings = {config.template, *(source.template for source in (*config.train, *config.eval) if source.template)}
     settings.discard(PLAIN)
     if not tokenizer.chat_template:

@@ -161,11 +161,10 @@ class DataReport:
             if row.reason == "malformed" and on_bad_row == "error":
                 raise DataError(row.where, row.problem, remedy)
 
-    def check_unused_content(self, texts: Sequence[str] = ()) -> None:
-        """Raises DataError if the detected format of a file leaves a column with content unused. texts: all rows as
-        JSON, if they are not from a file."""
+    def check_unused_content(self) -> None:
+        """Raises DataError if the detected format of a file leaves a column with content unused."""
         if self.unused_content:
-            raise self.unused_content[0].to_error(texts)
+            raise self.unused_content[0].to_error()
 
     def check_kind(self, where: str, objective: ObjectiveConfig) -> None:
         """Raises DataError if the objective cannot train on some of the used rows."""

@@ -81,7 +81,7 @@ class CheckpointMeta:
     metric: `checkpoint.metric`.
     version: version of raylm.
     attempts: those that have taken its steps, in order, also in the run that this one has started from.
-    window_start: where the data of the next step begin, or an earlier window (`WindowStart`). Empty for a session.
+    window_start: where the data of the next step begin, or an earlier window (`WindowStart`).
     """
 
     step: int

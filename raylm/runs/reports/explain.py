@@ -26,7 +26,6 @@ from raylm.data.sources.rows import read_selected_rows
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, RunDirError
 from raylm.models.folder import resolve_model_folder
-from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import (
     find_outlier_rows,
@@ -80,12 +79,8 @@ def explain_run(
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     check_run_format(run_dir)
     run = RunDir(run_dir)
-    stages = [stage for stage in list_stages(run) if not stage.attempt.is_session]
+    stages = list_stages(run)
     records = read_trained_rows(run)
-    has_session = any(attempt.is_session for attempt in read_attempts(run_dir))
-    if has_session and (not stages or (step is not None and step not in records["step"])):
-        problem = "has no record of these rows, because the rows of a session come from your program."
-        raise RunDirError(str(run_dir), problem, "`Session.forward` returns the log-probabilities of any rows.")
     if not stages:
         raise RunDirError(str(run_dir), "has no record of its rows.", "It has taken no step.")
     config = run.find_copies(stages[-1].attempt.load_config())

@@ -79,21 +79,15 @@ def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
         if previous is None or not attempt.takes_same_steps(previous):
             yield from _describe_attempt(attempt, previous)
         previous = attempt
-    if attempts[-1].num_steps not in (None, step):
+    if attempts[-1].num_steps != step:
         yield f"These are the weights after step {step} of {attempts[-1].num_steps}."
 
 
 def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[str]:
     settings = _select_public_settings(attempt)
-    block = f"```yaml\n{to_yaml(settings).strip()}\n```"
-    start = f"From the checkpoint of step {attempt.first_step}: " if previous else ""
-    if attempt.is_session:
-        yield f"{start}`raylm.Session`, in a training loop whose data and loss are not recorded, with these settings:"
-        yield block
-    elif previous is None or previous.is_session:
-        resume = " training.resume=auto" if previous else ""
-        yield f"{start}`raylm train run.yaml{resume}`, with this `run.yaml`:"
-        yield block
+    if previous is None:
+        yield "`raylm train run.yaml`, with this `run.yaml`:"
+        yield f"```yaml\n{to_yaml(settings).strip()}\n```"
     else:
         previous_settings = _select_public_settings(previous)
         defaults = hide_folders(hide_secrets(flatten_settings(attempt.load_config())))
@@ -105,7 +99,8 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
         overrides = [
             f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
         ]
-        yield f"{start}the same with `{shlex.join(['training.resume=auto', *overrides])}`."
+        arguments = shlex.join(["training.resume=auto", *overrides])
+        yield f"From the checkpoint of step {attempt.first_step}: the same with `{arguments}`."
     if not previous and list_object_names(settings):
         yield "Values that begin with `python:` were Python objects. Pass them to `raylm.train` to repeat the run."
     if previous:
@@ -122,8 +117,6 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     changed |= {key: value for key, value in flatten_settings(config).items() if key in overridden}
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
-    if attempt.is_session:
-        settings = {key: value for key, value in settings.items() if key != "data.train"}
     if config.rollout and config.rollout.is_command:
         words = shlex.split(hide_arguments(shlex.join(config.rollout.command)))
         command = list(dropwhile(re.compile(r"\w+=").match, words))  # without variables of the environment

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 from raylm.runs.metrics import read_events
-from raylm.runs.progress import OPEN_END
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.utils.locks import is_locked
@@ -36,7 +35,7 @@ class RunOverview:
 
     summary: how its reward or loss has changed.
     latest: the newest value of each metric.
-    num_steps: None before the workers start, and for a session.
+    num_steps: None before the workers start.
     remaining_s: None unless it is taking steps.
     """
 
@@ -55,13 +54,12 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
         events += read_events(RunDir(run_dir).start)
     state = find_state(run_dir, events)
     step = find_last_step(series)
-    num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), OPEN_END)
-    has_end = num_steps < OPEN_END
+    num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
     remaining_s = None
-    if state.name == "running" and has_end and step < num_steps and "train/step_s" in series:
+    if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
     latest = select_latest(series)
-    return RunOverview(state, summarize_metrics(series), latest, step, num_steps if has_end else None, remaining_s)
+    return RunOverview(state, summarize_metrics(series), latest, step, num_steps, remaining_s)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:

@@ -127,11 +127,6 @@ class Run:
         last_step = self.job.replay.last_step if self.job.replay else self.job.num_steps
         return self.stopped is not None or self.step >= last_step
 
-    @property
-    def planned_step(self) -> int:
-        """Number of steps done on the data of the run: `step` without those of an earlier session."""
-        return self.step - self.job.session_steps
-
     def log(self, metrics: Mapping[str, float]) -> None:
         """Adds metrics of this step to metrics.jsonl, the report and the trackers. Names need a `/`, as in
         `my/accuracy`.

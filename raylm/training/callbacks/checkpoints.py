@@ -45,8 +45,7 @@ class Checkpoints(Callback):
             per_epoch=config.saves_per_epoch,
             minutes=config.interval_minutes,
         )
-        # A session deletes no checkpoints, and its newest one should be the one that the user has saved.
-        self._has_time_limit = job.is_trial or not (config.has_interval or self._data.session)
+        self._has_time_limit = job.is_trial or not config.has_interval
         self._saved_at = time.monotonic()
         self._is_only_for_time = False
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
@@ -104,7 +103,7 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=tuple(self._data.find_window_start(run.planned_step)),
+            window_start=tuple(self._data.find_window_start(run.step)),
         )
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:

@@ -36,7 +36,7 @@ class SampleCompletions(Callback):
 
     def start(self, run: Run) -> None:
         """Writes the completions of the base model, unless the run resumes."""
-        if run.planned_step == 0:
+        if run.step == 0:
             run.job.run.completions.unlink(missing_ok=True)
             self._write_completions(run)
 

@@ -35,7 +35,7 @@ class Evaluation(Callback):
             per_epoch=config.evals_per_epoch,
             minutes=config.eval_interval_minutes,
         )
-        if config.eval_on_start and run.planned_step == 0:
+        if config.eval_on_start and run.step == 0:
             self._evaluate(run)
         elif run.is_over and run.strategy.broadcast(not _has_evaluated(run)):
             self._evaluate(run)

@@ -28,7 +28,7 @@ class Interval:
             self._trained_s = 0.0
             return True
         if self._last_steps:
-            return run.planned_step in self._last_steps
+            return run.step in self._last_steps
         return bool(self._steps and run.step % self._steps == 0)
 
 

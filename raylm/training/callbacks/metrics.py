@@ -38,7 +38,7 @@ class Metrics(Callback):
             **{f"train/{name}": value for name, value in result.metrics.items()},
             "train/grad_norm": result.grad_norm,
             "train/learning_rate": result.learning_rate,
-            "train/epoch": float(np.interp(run.planned_step, self._epoch_starts, range(len(self._epoch_starts)))),
+            "train/epoch": float(np.interp(run.step, self._epoch_starts, range(len(self._epoch_starts)))),
             "train/tokens": result.tokens,
             "train/loss_tokens": result.loss_tokens,
             "train/tokens_per_second": result.tokens / result.seconds,

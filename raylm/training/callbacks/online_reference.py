@@ -1,4 +1,4 @@
-"""Log-probabilities of rollouts under the reference model, for KL terms, online DPO and DPO in a session.
+"""Log-probabilities of rollouts under the reference model, for KL terms and online DPO.
 
 Each rank keeps a copy of its trainable weights from before the first step in host memory, and swaps them in for a
 forward pass. So the reference model is no second model, and each strategy and method works. With LoRA, the copy is
@@ -33,8 +33,6 @@ class OnlineReference(Callback):
 
     def before_step(self, run: Run) -> None:
         """Runs the micro-batches of the step with the initial weights."""
-        if not run.micro_batches:  # a session has none yet
-            return
         objective = run.strategy.module.objective
         if isinstance(objective, PairObjective):
             results = self._forward(run, lambda *states: compute_sequence_log_probs(*states)[0])

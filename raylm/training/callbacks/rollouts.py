@@ -1,6 +1,6 @@
 """Connects the training loop to the vLLM engines (raylm/rollouts/).
 
-EngineCallback starts the engines and publishes weights for them. RolloutEvaluation adds the rewards on `data.eval`.
+RolloutEvaluation starts the engines, publishes weights for them, and measures the rewards on `data.eval`.
 Rollouts is online RL: the micro-batches of each step are rollouts of the model itself.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -21,7 +21,7 @@ from raylm.errors import DataError, LateDataError, UnscoredError
 from raylm.optim.build import get_averaging_beta
 from raylm.rollouts.advantages import has_signal
 from raylm.rollouts.batches import build_step_batches, index_rollouts
-from raylm.rollouts.engine import EnginePool, PolicyWeights, choose_weights_folder
+from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
 from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -39,24 +39,23 @@ _MAX_LOGP_DIFFERENCE = 0.2
 
 
 T = TypeVar("T")
-EnginesT = TypeVar("EnginesT", bound="RolloutCollector | EnginePool")
 
 
-class EngineCallback(Callback, Generic[EnginesT]):
-    """Base class of callbacks that generate with vLLM engines and the current weights.
+class RolloutEvaluation(Callback):
+    """Generates rollouts with the current weights, and measures their rewards on `data.eval`.
 
     Rank 0 talks to the engines in threads. The other ranks wait in short collectives, because a long one would exceed
     the timeout of the process group.
     """
 
-    def __init__(self, start: Callable[[], EnginesT] | None, num_ahead: int = 0) -> None:
+    def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
         """Starts nothing yet.
 
         start: starts the engines. None except on rank 0.
         num_ahead: number of generation batches that are generated in advance.
         """
         self._start_engines = start
-        self._engines: EnginesT | None = None
+        self._engines: RolloutCollector | None = None
         self._threads = ThreadPoolExecutor(1 + num_ahead, "rollouts")
         self._num_kept = 2 + num_ahead
         self._weights: PolicyWeights | None = None
@@ -87,6 +86,18 @@ class EngineCallback(Callback, Generic[EnginesT]):
             keep_last=self._num_kept,
         )
 
+    def evaluate(self, run: Run) -> dict[str, float]:
+        """Returns the rewards with greedy decoding. All ranks must call it."""
+        has_averages = run.config.training.ema_decay or get_averaging_beta(run.config.optimizer) is not None
+        if has_averages:  # the evaluation uses the averaged weights, so the published ones are not reused
+            self._weights = None
+        weights = self._publish_weights(run)
+        pending = self._submit(lambda collector: collector.evaluate(weights, run.job.num_steps))
+        metrics = self._wait(run, pending, "evaluates")
+        if has_averages:
+            self._weights = None
+        return metrics
+
     def close(self, run: Run) -> None:
         """Stops the engines, and deletes the published weights."""
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -108,7 +119,7 @@ class EngineCallback(Callback, Generic[EnginesT]):
             self._num_published += 1
         return self._weights
 
-    def _submit(self, function: Callable[[EnginesT], T]) -> Future[T]:
+    def _submit(self, function: Callable[["RolloutCollector"], T]) -> Future[T]:
         """Calls a function in a thread of rank 0. Other ranks get an unfinished future."""
         if not self._engines:
             return Future()
@@ -143,22 +154,6 @@ class EngineCallback(Callback, Generic[EnginesT]):
             raise result
         assert result is not None
         return result
-
-
-class RolloutEvaluation(EngineCallback["RolloutCollector"]):
-    """Measures the rewards of the model's rollouts for the prompts of `data.eval`."""
-
-    def evaluate(self, run: Run) -> dict[str, float]:
-        """Returns the rewards with greedy decoding. All ranks must call it."""
-        has_averages = run.config.training.ema_decay or get_averaging_beta(run.config.optimizer) is not None
-        if has_averages:  # the evaluation uses the averaged weights, so the published ones are not reused
-            self._weights = None
-        weights = self._publish_weights(run)
-        pending = self._submit(lambda collector: collector.evaluate(weights, run.job.num_steps))
-        metrics = self._wait(run, pending, "evaluates")
-        if has_averages:
-            self._weights = None
-        return metrics
 
 
 class Rollouts(RolloutEvaluation):

@@ -81,7 +81,7 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     nodes = list_nodes()
     resources = plan_resources(config, nodes)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
-        # Its threads still use all cores. A worker that reserved them would make a second session wait forever.
+        # Its threads still use all cores. A worker that reserved them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)
     gpus = resources.gpus_per_worker if resources.use_gpu else 0
     if gpus and config.rollout:

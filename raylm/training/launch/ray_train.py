@@ -21,7 +21,7 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
-from raylm.training.job import SessionCalls, WorkerData, WorkerJob, WorkerResult
+from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
 from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
@@ -60,10 +60,8 @@ if TYPE_CHECKING:
     from raylm.data.batching.batch import PackedBatch
     from raylm.data.batching.reader import BatchIndices, FetchWindow
     from raylm.rollouts.collector import RolloutCollector
-    from raylm.rollouts.engine import EnginePool
 
 _FETCH_TIMEOUT_S = 3600.0
-_IDLE_S = 20.0
 _SHORT_WAIT_S = 10.0
 """Wait for resources after which the run reports it."""
 _CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
@@ -74,20 +72,17 @@ _CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
 class TrainData:
     """The data of all workers.
 
-    rows: reference to the first window and the order of the run. None in a `raylm.Session`.
+    rows: reference to the first window and the order of the run.
     evaluation: reference to `PreparedData.evaluation` and `PreparedData.prompts`.
     fetch_window: returns the later windows, if the run needs any (training/feeder.py).
     driver: actor that receives the files of nodes without a shared folder (file_sync.py).
-    session: the actor that forwards the calls of `raylm.Session` (training/worker/session.py), and the configuration of
-    its engines.
     """
 
-    rows: "ObjectRef | None"
+    rows: "ObjectRef"
     evaluation: "ObjectRef"
     fetch_window: "FetchWindow | None" = None
     resources: Resources = field(default_factory=lambda: Resources(1, 1, False))
     driver: "ActorHandle | None" = None
-    session: "tuple[ActorHandle, TrainConfig] | None" = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,8 +330,6 @@ def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size
     """Returns the functions that read the data of one rank."""
     import ray
 
-    if data.session:
-        return WorkerData(session=_connect_session(data, *data.session, rank=rank, run_dir=job.run.path))
     from raylm.data.batching.prefetch import BatchReader
     from raylm.data.batching.reader import StepReader
 
@@ -348,10 +341,17 @@ def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size
     def start_collector() -> "RolloutCollector":
         """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
         from raylm.rollouts.collector import RolloutCollector
+        from raylm.rollouts.engine import start_engines
 
         assert config.rollout is not None
-        needs_engines = prompts is not None or not config.rollout.replay
-        engines = _start_engines(config, data.resources, job.run.path) if needs_engines else []
+        engines = []
+        if prompts is not None or not config.rollout.replay:
+            engines = start_engines(
+                config,
+                use_gpu=data.resources.use_gpu,
+                gpu_fraction=data.resources.engine_gpu_share,
+                run_dir=job.run.path,
+            )
         return RolloutCollector(config, job.run.rollouts, steps, engines, prompts, attempt=job.attempt_number)
 
     rollouts = start_collector if config.rollout and rank == 0 else None
@@ -361,7 +361,7 @@ def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size
         return WorkerData(rollouts=rollouts, find_window_start=lambda step: steps.find_start(step - step % interval))
     reader = BatchReader(config.model)
     micro_batch_size = config.training.micro_batch_size
-    start_step = job.count_planned_steps(job.start_from)
+    start_step = job.read_start_step()
 
     def read(batches: "Iterable[BatchIndices]") -> "Iterator[PackedBatch]":
         return reader.read(itertools.islice(batches, rank, None, world_size))
@@ -379,35 +379,6 @@ def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size
             yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known_digests.tolist()))
 
     return WorkerData(train, evaluate if evaluation else None, reference, rollouts, find_window_start=steps.find_start)
-
-
-def _connect_session(
-    data: TrainData, channel: "ActorHandle", config: TrainConfig, *, rank: int, run_dir: Path
-) -> SessionCalls:
-    """Returns the connection of a worker to a session. config: with section `rollout`."""
-    import ray
-
-    def receive(heartbeat: Callable[[str], None]) -> tuple[str, dict[str, Any]]:
-        pending = channel.receive.remote(rank)
-        while not ray.wait([pending], timeout=_IDLE_S)[0]:
-            heartbeat("waits for a call")  # a session may pause for hours
-        return ray.get(pending)
-
-    def reply(result: object) -> None:
-        ray.get(channel.reply.remote(rank, result))
-
-    def start_pool() -> "EnginePool":
-        from raylm.rollouts.engine import EnginePool
-
-        return EnginePool(_start_engines(config, data.resources, run_dir))
-
-    return SessionCalls(receive, reply, start_pool if rank == 0 else None)
-
-
-def _start_engines(config: TrainConfig, resources: Resources, run_dir: Path) -> "list[ActorHandle]":
-    from raylm.rollouts.engine import start_engines
-
-    return start_engines(config, use_gpu=resources.use_gpu, gpu_fraction=resources.engine_gpu_share, run_dir=run_dir)
 
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[None]:

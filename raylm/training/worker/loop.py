@@ -13,20 +13,13 @@ from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_se
 from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
 
 
-def run_loop(
-    run: Run,
-    steps: Iterable[Sequence[PackedBatch]],
-    callbacks: Sequence[Callback],
-    take_step: Callable[..., StepOutput] | None = None,
-) -> None:
+def run_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequence[Callback]) -> None:
     """Trains from `run.step` to the last step, or until a callback stops the run.
 
     steps: this rank's micro-batches of each global batch, in order.
-    take_step: replaces `train_step`, in a session.
 
     Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated.
     """
-    take_step = take_step or train_step
     strategy = run.strategy
     config = run.config
     iterator: Iterator[Sequence[PackedBatch]] = iter(steps)
@@ -48,12 +41,12 @@ def run_loop(
                 data_seconds = time.perf_counter() - started
                 for callback in callbacks:
                     _call(callback.before_step, run)
-            factor = compute_learning_rate_factor(config.schedule, run.planned_step, run.job.num_planned_steps)
+            factor = compute_learning_rate_factor(config.schedule, run.step, run.job.num_steps)
             for group, rate in zip(strategy.optimizer.param_groups, base_rates, strict=True):
                 group["lr"] = rate * factor
             # Dropout depends only on (seed, step, rank), so checkpoints need no generator state.
             torch.manual_seed(get_step_seed(run) + strategy.rank)
-            output = take_step(
+            output = train_step(
                 strategy,
                 run.micro_batches,
                 max_grad_norm=config.optimizer.max_grad_norm,
@@ -87,7 +80,7 @@ def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_sec
         loss_tokens=output.loss_tokens,
         seconds=seconds,
         data_seconds=data_seconds,
-        metrics=dict(zip(metric_names, output.metrics, strict=False)),  # a custom loss has no metrics
+        metrics=dict(zip(metric_names, output.metrics, strict=True)),
     )
 
 

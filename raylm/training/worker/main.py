@@ -22,7 +22,6 @@ from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
-from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import REQUESTED
 from raylm.runs.environment import write_host
@@ -85,7 +84,7 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
         from raylm.training.callbacks.gradient_check import GradientCheck
 
         yield GradientCheck(lisa)
-    if config.objective.spec.needs_reference and not data.session:
+    if config.objective.spec.needs_reference:
         from raylm.training.callbacks.reference import Reference
 
         yield Reference(data.reference, run.job.reference_caches)
@@ -93,7 +92,7 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
         from raylm.training.callbacks.teacher import Teacher
 
         yield Teacher()
-    if config.objective.compares_online or (config.objective.spec.needs_reference and data.session):
+    if config.objective.compares_online:
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
@@ -154,7 +153,7 @@ def run_worker(
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
-    start_step = read_meta(job.start_from).step if job.start_from else 0
+    start_step = job.read_start_step()
     log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
     share = share or NodeShare()
@@ -190,25 +189,22 @@ def run_worker(
         steps = group_into_steps(
             data.train(),
             micro_batches_per_step=config.micro_batches_per_step,
-            start_step=run.planned_step,
+            start_step=run.step,
             rank=rank,
             world_size=world_size,
         )
         steps = receive_steps(run, steps)
     callbacks = list(build_callbacks(run, data, is_node_preempted))
-    if data.session:
-        from raylm.training.worker.session import run_session
-
-        run_session(run, callbacks, data.session)
-        _send_last_report(run, callbacks)
-        return WorkerResult(run.step, None, None)
     try:
         run_loop(run, steps, callbacks)
     except (UnscoredError, LateDataError):
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
-    _send_last_report(run, callbacks)
+    # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
+    for callback in callbacks:
+        if isinstance(callback, Reports):
+            callback.send(run)
     exported_step = None
     if events and run.stopped:
         write_atomically(job.run.stopped, run.stopped)
@@ -222,13 +218,6 @@ def run_worker(
             if job.run.uri:
                 copy_results(Path(folder), join_url(job.run.uri, Path(folder).name))
     return WorkerResult(run.step, run.stopped, exported_step)
-
-
-def _send_last_report(run: Run, callbacks: Sequence[Callback]) -> None:
-    """Reports the last checkpoint. `Callback.close` cannot: it also runs after an error, when a rank may be missing."""
-    for callback in callbacks:
-        if isinstance(callback, Reports):
-            callback.send(run)
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:

@@ -7,7 +7,6 @@ import torch
 import torch.distributed as dist
 
 from raylm.config.train import TrainConfig
-from raylm.runs.progress import OPEN_END
 from raylm.training.job import WorkerJob
 from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import align_columns, format_count
@@ -60,5 +59,4 @@ def _describe_strategy(config: TrainConfig) -> str:
 
 
 def _describe_steps(num_steps: int, start_step: int) -> str:
-    total = str(num_steps) if num_steps < OPEN_END else "as many as the session takes"
-    return f"{total}, continuing after step {start_step}" if start_step else total
+    return f"{num_steps}, continuing after step {start_step}" if start_step else str(num_steps)

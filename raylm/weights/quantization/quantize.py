@@ -232,7 +232,7 @@ def _read_calibration_rows(folder: Path, data_config: DataConfig | None, run: Ru
     rows = read_rollout_rows(run.rollouts) if run else []
     if rows:
         return rows
-    if data_config is None or not data_config.train:
+    if data_config is None:
         raise ConfigError(str(folder), "has no training data, which 4-bit weights need.", remedy)
     try:
         return read_dataset_rows(data_config, TokenizerSource(str(folder), str(folder)))

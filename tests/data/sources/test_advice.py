@@ -28,7 +28,7 @@ from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
-from tests.data.support import bot, chat, rows_of, table_of, user
+from tests.data.support import bot, chat, user
 
 Row = dict[str, Any]
 SYSTEM = "You are a harbor guide."
@@ -396,15 +396,6 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
     with pytest.raises(DataError, match="format prompt_response does not use the column rubric,"):
         train_on(path, tokenizer, use_of("plain"))
     assert train_on(f"{{path: {path}, format: prompt_response}}", tokenizer, NO_REWARDS)
-
-
-def test_rows_without_a_file_get_advice(tokenizer: Any) -> None:
-    """As those of a session."""
-    text = json.dumps({"text": QUESTION, "label": ANSWER})
-    block = rows_of(tokenizer).tokenize(table_of([text]))
-    _, report = make_table([block], [SourceFile("rows")], [SourceConfig(path="rows")])
-    with pytest.raises(DataError, match=r"`columns: \{prompt: text, response: label\}`.* remove it from the rows"):
-        report.check_unused_content([text])
 
 
 def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:

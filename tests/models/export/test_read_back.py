@@ -9,14 +9,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-import yaml
 from peft import PeftModel
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
 
 import raylm
 from raylm.cli import main
 from raylm.config.serving import ServeArgs, ServeConfig
-from raylm.errors import ConfigError, ModelError
+from raylm.errors import ModelError
 from raylm.models.export import read_back, save
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
@@ -287,17 +286,6 @@ def test_a_merged_reward_model_is_not_rounded(base: Path, tmp_path: Path) -> Non
     config = LoraConfig(task_type="SEQ_CLS", target_modules=["q_proj"], init_lora_weights=False)
     get_peft_model(scorer, config).save_pretrained(tmp_path / "adapter")
     assert raylm.merge_adapter(tmp_path / "adapter", tmp_path / "merged").dtype == "fp32"
-
-
-def test_4_bits_ask_for_data_if_the_run_has_none(tmp_path: Path) -> None:
-    run = train_and_export(
-        build_bf16_model(tmp_path / "base", hidden_size=128, intermediate_size=256), tmp_path / "run"
-    )
-    config = yaml.safe_load((run / "config.yaml").read_text())
-    config["data"]["train"] = []  # as in the run of a session
-    (run / "config.yaml").write_text(yaml.safe_dump(config))
-    with pytest.raises(ConfigError, match="Add a dataset"):
-        raylm.quantize(run, tmp_path / "int4", "int4")
 
 
 @pytest.mark.parametrize(

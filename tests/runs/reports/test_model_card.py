@@ -32,11 +32,11 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
     return Attempt(
         number=0,
         first_step=first_step,
-        num_steps=config.training.max_steps if config.data.train else None,
+        num_steps=config.training.max_steps,
         settings=dump_stored_settings(config),
         fingerprint={"optimizer": config.optimizer.model_dump()},
         code={"training.callbacks": code},
-        datasets=[DatasetRecord("rows.jsonl", 1200, "abc")] if config.data.train else [],
+        datasets=[DatasetRecord("rows.jsonl", 1200, "abc")],
     )
 
 
@@ -89,13 +89,6 @@ def test_a_card_names_a_rate_that_is_the_default_of_another_method(tmp_path: Pat
 def test_a_card_names_another_precision(tmp_path: Path) -> None:
     text = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"training.precision": "fp32"})).text
     assert "step 3: the same with `training.resume=auto training.precision=fp32`" in text
-
-
-def test_the_card_of_a_session_has_no_recipe_without_data(tmp_path: Path) -> None:
-    text = card_of(tmp_path, 4, attempt(0, {"data.train": [], "training.max_steps": None})).text
-    assert "`raylm.Session`" in text
-    assert "raylm train" not in text
-    assert "data.train" not in text
 
 
 @pytest.mark.parametrize("arguments", ["--token hunter2", "-t hunter2", "hunter2", "--header 'X-Team: hunter2'"])

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.runs.progress import OPEN_END
 from raylm.runs.run_dir import RunDir
 from raylm.training.worker.overview import log_overview
 from tests.training.support import make_config
@@ -17,7 +16,7 @@ from tests.training.support import make_config
 def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm")
     config = make_config(Path("org/model"), Path("r"), "training.method=lisa", "training.strategy=deepspeed")
-    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"), num_steps=OPEN_END)
+    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"), num_steps=20)
     log_overview(job, torch.device("cpu"), "bf16", start_step=5, rank=0, world_size=1)
     assert caplog.messages[-1].splitlines()[1:] == [
         "  model          org/model",
@@ -25,6 +24,6 @@ def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFix
         "  strategy       deepspeed (ZeRO-3)",
         "  workers        1 on CPU",
         "  precision      bf16",
-        "  steps          as many as the session takes, continuing after step 5",
+        "  steps          20, continuing after step 5",
         "  run directory  s3://bucket/r",
     ]
