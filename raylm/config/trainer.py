@@ -80,8 +80,8 @@ class TrainerConfig(BaseConfig):
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
     applies it to every n-th decoder block only, starting with the first. `offload`: the inputs of the blocks also wait
-    in host memory. `auto`: the first of `false`, `true` and `offload` that fits by the planner. Results are the same
-    with all values."""
+    in host memory. `auto`: on with GPUs if the model supports it, off on CPUs. `raylm plan` recommends a value. Results
+    are the same with all values."""
     freeze: tuple[str, ...] = ()
     """Parameters that are not trained: patterns for parts of their names, such as `embed_tokens` or `layers.0`. `*`
     matches any text: `norm` is the final norm, `*norm` are all. A pattern that matches no name is an error. For `full`

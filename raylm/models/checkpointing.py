@@ -15,8 +15,10 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
+from raylm.config.train import TrainConfig
 from raylm.config.trainer import TrainerConfig
 from raylm.errors import ModelError
+from raylm.models.load import build_meta_model
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -35,8 +37,19 @@ class _OffloadedTensor:
     device: torch.device
 
 
+def resolve_checkpointing(config: TrainConfig, device: torch.device) -> TrainConfig:
+    """Replaces `training.gradient_checkpointing=auto` with `true` on a GPU if the model supports it, and with `false`
+    otherwise. Reads no weights. Raises ModelError."""
+    if config.training.gradient_checkpointing != "auto":
+        return config
+    if device.type == "cpu":
+        return config.replace_checkpointing(False)
+    model = build_meta_model(config.model, scores=config.objective.spec.scores)
+    return config.replace_checkpointing(model.supports_gradient_checkpointing)
+
+
 def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> None:
-    """Applies `training.gradient_checkpointing`. `auto` does nothing: a worker replaces it before it loads the model.
+    """Applies `training.gradient_checkpointing`. `auto` does nothing: call `resolve_checkpointing` first.
 
     Raises ModelError if the model does not support gradient checkpointing.
     """

@@ -42,19 +42,15 @@ SKETCH_SIZE = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComputePath:
-    """A way to compute gradients. The defaults are the plain way. A field that is True keeps what the run has."""
+    """A way to compute gradients. The defaults are the plain way."""
 
     attention: str = "eager"
     """Name of the implementation in transformers."""
     packs_sequences: bool = False
     shares_prompts: bool = False
-    fuses_loss: bool = False
-    compiles: bool = False
-    checkpoints_all: bool = False
-    """False: the last block with gradient checkpointing runs without it. Without any checkpointing, autograd would
-    store a converted copy of each weight, which a step does not. A fault shows in one block too."""
-    all_4bit_kernels: bool = False
-    """False: the last block dequantizes its 4-bit weights and multiplies with PyTorch. The reason is the same."""
+    is_plain: bool = True
+    """Use PyTorch's cross-entropy, don't compile, and run the last block without gradient checkpointing and 4-bit
+    kernels. One block is enough to show a fault, and doing this in all blocks would need more memory than a step."""
     perturbs: bool = False
     """Whether the embeddings get an error of the size of one rounding, which changes all later roundings."""
 
@@ -160,14 +156,13 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
             override(owner, name, 0.0)
         override(text_config, "_attn_implementation", path.attention)
         override(module, "shares_prompts", path.shares_prompts)
-        if not path.compiles:
+        if path.is_plain:
             stack.enter_context(torch.compiler.set_stance("force_eager"))
-        if not path.checkpoints_all:
             blocks = [part for part in model.get_decoder().modules() if isinstance(part, GradientCheckpointingLayer)]
             checkpointed = [block for block in blocks if block.gradient_checkpointing]
             if checkpointed:
                 override(checkpointed[-1], "gradient_checkpointing", False)
-        if not path.all_4bit_kernels and any(hasattr(layer, "quant_state") for layer in model.modules()):
+        if path.is_plain and any(hasattr(layer, "quant_state") for layer in model.modules()):
             for layer in get_decoder_blocks(model)[-1].modules():
                 if hasattr(layer, "quant_state"):
                     override(layer, "forward", partial(_multiply_dequantized, layer))
@@ -176,7 +171,8 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
         if path.perturbs:
             stack.enter_context(model.get_input_embeddings().register_forward_hook(partial(_perturb, epsilon)))
         is_sft = type(module.objective) is SftObjective
-        loss = partial(_compute_loss, fuses=path.fuses_loss, is_sft=is_sft, smoothing=label_smoothing if is_sft else 0)
+        smoothing = label_smoothing if is_sft else 0
+        loss = partial(_compute_loss, fuses=not path.is_plain, is_sft=is_sft, smoothing=smoothing)
         stack.enter_context(module.override_objective(loss))
         yield
 

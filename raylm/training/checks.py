@@ -37,7 +37,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
     from raylm.training.export import prepare_export_tokenizer
-    from raylm.training.method_checks import check_compiler, warn_about_lisa_with_deepspeed
+    from raylm.training.method_checks import check_compiler
     from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
 
     check_optimizer(config.optimizer)
@@ -46,7 +46,6 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     model_config = check_models(config)
     if config.training.compile:
         check_compiler()
-    warn_about_lisa_with_deepspeed(config)
     has_tools = False
     if config.rollout:
         from raylm.rollouts.rewards import check_rewards

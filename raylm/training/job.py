@@ -93,14 +93,6 @@ class WorkerData:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeShare:
-    """Fractions of a worker's GPU and of its node's host memory that are not reserved for engines or other runs."""
-
-    gpu: float = 1.0
-    host: float = 1.0
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerResult:
     """The result of a worker."""
 

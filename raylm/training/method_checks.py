@@ -18,7 +18,6 @@ from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unqua
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import get_optimizer_spec
-from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -68,30 +67,6 @@ def count_quantized_expert_weights(config: TrainConfig) -> int:
         return 0
     model = build_meta_model(config.model)
     return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
-
-
-def warn_about_lisa_with_deepspeed(config: TrainConfig) -> None:
-    """Logs how much memory `fsdp` would save in a run of LISA with DeepSpeed, which keeps gradients for frozen blocks.
-
-    The devices are not known yet, so `training.precision=auto` counts as bf16.
-    """
-    if config.training.method != "lisa" or config.strategy != "deepspeed":
-        return
-    from raylm.training.planning.memory import compare_with_fsdp
-    from raylm.training.planning.meta_module import build_meta_module
-
-    precision = "bf16" if config.training.precision == "auto" else config.training.precision
-    module, _ = build_meta_module(config, precision)
-    with_deepspeed, with_fsdp = compare_with_fsdp(module, config, precision)
-    if with_fsdp < with_deepspeed:
-        logger.warning(
-            "LISA with DeepSpeed needs %s GiB per rank for weights, gradients and optimizer state in %s steps. FSDP "
-            "would save %s GiB (%.0f %%): set training.strategy=fsdp and deepspeed=null.",
-            format_gib(with_deepspeed),
-            precision,
-            format_gib(with_deepspeed - with_fsdp),
-            100 * (1 - with_fsdp / with_deepspeed),
-        )
 
 
 def check_compiler() -> None:

@@ -14,7 +14,7 @@ import pytest
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.utils.dtypes import DTYPES
-from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
+from tests.gradient_faults import AGREE, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
@@ -101,23 +101,12 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
 def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
     """Trains with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norms."""
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import PairRows, Rows, make_config, run_in_process
+    from tests.training.support import Rows, make_config, run_in_process
 
-    rows = PairRows() if "objective.name=dpo" in settings else Rows()
     common = ["training.max_steps=1", "training.precision=bf16", "checkpoint.asynchronous=false"]
     with pretended_gpu(), plant_fault(fault, "varlen"), record_messages() as messages:
-        lines = run_in_process(make_config(model, folder, *common, *settings), rows, device=GPU)
+        lines = run_in_process(make_config(model, folder, *common, *settings), Rows(), device=GPU)
     return messages, [line["train/grad_norm"] for line in lines if "train/loss" in line]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", FAULTS)
-def test_auto_replaces_a_kernel_with_wrong_gradients(fault: str, process: Ranks, model: Path, tmp_path: Path) -> None:
-    [([message], norms)] = process.run(1, train_with_fault, model, tmp_path / "auto", fault, [])
-    assert message.startswith("with varlen attention, the gradient of model.")
-    assert message.endswith("the run uses segments attention instead")
-    unchecked = ["model.attention=segments", "training.check_gradients=false"]
-    assert process.run(1, train_with_fault, model, tmp_path / "segments", fault, unchecked) == [([], norms)]
 
 
 @pytest.mark.slow
@@ -130,17 +119,13 @@ def test_the_check_changes_no_step_with_loss_scaling(process: Ranks, model: Path
 
 
 @pytest.mark.slow
-def test_prompts_are_not_shared_if_only_that_has_wrong_gradients(process: Ranks, model: Path, tmp_path: Path) -> None:
-    settings = ["objective.name=dpo", "model.attention=varlen"]
-    [([message], _)] = process.run(1, train_with_fault, model, tmp_path, "shared", settings)
-    assert message.startswith("with shared prompts, the gradient of model.")
-
-
-@pytest.mark.slow
-def test_a_named_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
-    settings = ["model.attention=varlen", "training.method=lora"]
-    with pytest.raises(ModelError, match=r"model.attention=varlen: the gradient of .* Set model.attention=segments"):
-        process.run(1, train_with_fault, model, tmp_path, "leak", settings)
+def test_a_kernel_with_wrong_gradients_stops_the_run(process: Ranks, model: Path, tmp_path: Path) -> None:
+    [([message], _)] = process.run(
+        1, train_with_fault, model, tmp_path / "advised", "leak", ["model.attention=segments"]
+    )
+    assert message.startswith(AGREE)
+    with pytest.raises(ModelError, match=r"the gradient of .* Set model.attention=segments"):
+        process.run(1, train_with_fault, model, tmp_path / "auto", "leak", [])
 
 
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:
@@ -164,30 +149,27 @@ def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, 
     assert [times for _, times in found] == [2], found
 
 
-def offload_automatically(rank: int, world_size: int, model: Path, folder: Path) -> tuple[object, list[str]]:
-    """Returns the choice of a worker with a tiny part of the GPU, and the devices of the inputs that it keeps."""
+def locate_offloaded_inputs(rank: int, world_size: int, model: Path, folder: Path) -> list[str]:
+    """Returns the devices of the block inputs that are kept for the backward pass."""
     import gc
 
     from raylm.models.checkpointing import _OffloadedTensor
-    from raylm.training.job import NodeShare
-    from raylm.training.worker.memory import resolve_checkpointing
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import Rows, load_module, make_config
 
-    config = make_config(model, folder, "data.max_seq_len=8192")
+    config = make_config(model, folder, "training.gradient_checkpointing=offload")
     with pretended_gpu():
-        config = resolve_checkpointing(config, GPU, "bf16", NodeShare(gpu=1e-6), rank=0, world_size=1)
         module = load_module(config, GPU, "bf16").train()
         with autocast("bf16", GPU):
             loss = module(Rows().batch([0]).to(GPU))[0]
         kept = [value for value in gc.get_objects() if type(value) is _OffloadedTensor]
         loss.backward()
-    return config.training.gradient_checkpointing, [part.device.type for value in kept for part in value.parts]
+    return [part.device.type for value in kept for part in value.parts]
 
 
-def test_a_small_gpu_keeps_the_inputs_of_blocks_in_the_host(process: Ranks, model: Path, tmp_path: Path) -> None:
-    assert process.run(1, offload_automatically, model, tmp_path) == [("offload", ["cpu", "cpu"])]
+def test_offloading_keeps_the_inputs_of_blocks_in_the_host(process: Ranks, model: Path, tmp_path: Path) -> None:
+    assert process.run(1, locate_offloaded_inputs, model, tmp_path) == [["cpu", "cpu"]]
 
 
 def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str) -> list[tuple[set[Any], set[Any]]]:

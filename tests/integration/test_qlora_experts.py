@@ -99,7 +99,7 @@ def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, m
     assert [message.startswith(AGREE) for message in messages] == [True]
     forward = quantized.Nf4Matrices.forward
     monkeypatch.setattr(quantized.Nf4Matrices, "forward", lambda *call: scale_gradient(forward(*call), 3))
-    with pytest.raises(ModelError, match=r"^training.method=qlora: the gradient of"):
+    with pytest.raises(ModelError, match=r"the gradient of .* training.method=lora"):
         run_in_process(config, Rows(), stop_after=0)
 
 
@@ -146,7 +146,7 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
     monkeypatch.setattr(torch, "from_file", lambda name, **options: files.append(name) or from_file(name, **options))
     curves = []
     for name, kib in (("memory", 500), ("files", 450)):
-        memory = RankMemory("node", None, 1024 * kib, 1024 * kib)
+        memory = RankMemory("node", 1024 * kib, 1024 * kib)
         monkeypatch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_, memory=memory: memory)
         config = make_config(model, tmp_path / name, *QLORA, "training.gradient_checkpointing=false")
         with caplog.at_level(logging.INFO, "raylm"):
@@ -158,10 +158,10 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
 
 def _choose_with_memory(rank: int, world_size: int, config: TrainConfig, kib: int) -> Path | None:
     job = WorkerJob(config, RunDir(Path(config.run.dir)), 1, 1, {}, None)
-    memory = RankMemory(f"node {rank}", None, 1024 * kib, 1024 * kib)
+    memory = RankMemory(f"node {rank}", 1024 * kib, 1024 * kib)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_: memory)
-        return choose_experts_folder(job, torch.device("cpu"), NodeShare(), rank=rank, world_size=world_size)
+        return choose_experts_folder(job, 1.0, rank=rank, world_size=world_size)
 
 
 def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path, tmp_path: Path, pool: Ranks) -> None:

@@ -31,7 +31,7 @@ from raylm.objectives.gradients import (
     follow_path,
     make_probe_batches,
 )
-from raylm.objectives.module import list_attention_fallbacks
+from raylm.objectives.module import get_attention, list_attention_fallbacks
 from raylm.objectives.roles import make_policy_use
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.strategies.sequence_parallel import split_micro_batches
@@ -50,7 +50,6 @@ GROSS_DIFFERENCE = 0.3
 """Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
 NUM_PROBE_ROWS = 3
 """Number of rows in which a difference must occur."""
-_SKIP = "training.check_gradients=false skips this check."
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,10 +71,7 @@ class GradientCheck(Callback):
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
-        """Warns of a small difference. After a gross one, selects a slower way if the settings allow it.
-
-        Raises ModelError on all ranks if they do not.
-        """
+        """Warns about a small difference. Raises ModelError on all ranks after a gross one."""
         if run.is_over:
             return
         model = unwrap_model(run.strategy.module.model)
@@ -86,9 +82,7 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa_or_default.interval_steps))
-        probe = _GradientProbe(run)
-        path = _get_path(run)
-        difference = probe.compare(path)
+        difference = _GradientProbe(run).compare(_get_path(run))
         advice = "If the loss looks wrong, compare some steps with model.attention=eager"
         if difference is None:
             _warn(run, f"the gradients were not checked: those of the test row are not finite in {run.precision}")
@@ -96,7 +90,7 @@ class GradientCheck(Callback):
             reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
             _warn(run, f"the gradients could not be checked: {reason}. {advice}")
         elif difference.size > GROSS_DIFFERENCE:
-            _replace_path(run, probe, path, difference)
+            raise ModelError(run.config.model.path, f"{_describe(difference)}.", _describe_remedy(run))
         elif difference.size > GRADIENT_TOLERANCE[run.precision]:
             _warn(run, f"{_describe(difference)}. This can be rounding, so training continues. {advice}")
         else:
@@ -144,14 +138,6 @@ class _GradientProbe:
             return replace(self._find_largest(sizes_with_rounding), may_be_rounding=True)
         return self._find_largest(sizes)
 
-    def passes(self, path: ComputePath) -> bool:
-        """Returns whether a path is far from a gross difference, so that chance cannot make a faulty one pass."""
-        try:
-            difference = self.compare(path)
-        except ModelError:  # `segments` does not support the model's arguments
-            return False
-        return difference is not None and difference.size <= GROSS_DIFFERENCE / 2
-
     def _find_largest(self, sizes: Tensor) -> GradientDifference:
         return GradientDifference(float(sizes.max()), self._names[int(sizes.argmax())])
 
@@ -185,76 +171,42 @@ def _get_path(run: Run) -> ComputePath:
     """Returns the way in which the steps of a run compute gradients."""
     module = run.strategy.module
     return ComputePath(
-        attention=unwrap_model(module.model).config.get_text_config()._attn_implementation,
+        attention=get_attention(unwrap_model(module.model)),
         packs_sequences=make_policy_use(run.config).packs_sequences,
         shares_prompts=module.shares_prompts,
-        fuses_loss=True,
-        compiles=True,  # PyTorch also compiles flex_attention
-        checkpoints_all=True,
-        all_4bit_kernels=True,
+        is_plain=False,
     )
 
 
-def _replace_path(run: Run, probe: _GradientProbe, path: ComputePath, difference: GradientDifference) -> None:
-    """Selects a slower path whose gradients are right. Raises ModelError if the settings allow none."""
-    module = run.strategy.module
-    model = unwrap_model(module.model)
-    problem = _describe(difference)
-    attention = path.attention.removeprefix("raylm_")
-    unshared = replace(path, shares_prompts=False)
-    # Ranks with different GPUs or packages can have different paths, but each comparison needs all ranks.
-    if _holds_on_any_rank(run, path.shares_prompts) and probe.passes(unshared):
-        _warn(run, f"with shared prompts, {problem}: the run computes the prompt of each completion instead")
-        module.shares_prompts = False
-        return
-    for fallback in list_attention_fallbacks(model):
-        if not _holds_on_any_rank(run, fallback != path.attention) or not probe.passes(
-            replace(unshared, attention=fallback)
-        ):
-            continue
-        right_name = fallback.removeprefix("raylm_")
-        if run.config.model.attention != "auto":
-            remedy = f"Set model.attention={right_name}"
-            if run.strategy.sequence_group:
-                remedy += " and training.sequence_parallel_size=1"
-            raise ModelError(f"model.attention={attention}", f"{problem}.", f"{remedy}. {_SKIP}")
-        message = f"with {attention} attention, {problem}: the run uses {right_name} attention instead"
-        if fallback == "eager":
-            message += (
-                ". It needs more memory for long rows, which training.gradient_checkpointing=auto has not counted. "
-                "If the run is out of memory, set training.gradient_checkpointing=true or lower data.max_seq_len"
-            )
-        _warn(run, message)
-        model.config.get_text_config()._attn_implementation = fallback
-        module.shares_prompts = False
-        return
-    for setting, without_it, remedy in _list_suspects(run, path):
-        if probe.passes(without_it):
-            raise ModelError(setting, f"{problem}.", f"{remedy} {_SKIP}")
-    remedy = "No single setting explains it. Try training.precision=fp32 with model.attention=eager."
-    raise ModelError(run.config.model.path, f"{problem}.", f"{remedy} {_SKIP}")
+def _describe_remedy(run: Run) -> str:
+    settings = list(_list_safer_settings(run))
+    remedy = f"Set {settings[0]}." if settings else "Try a different training.precision or PyTorch version."
+    if len(settings) > 1:
+        remedy += f" If the check still fails, add these one at a time: {', '.join(settings[1:])}."
+    return f"{remedy} training.check_gradients=false skips this check."
 
 
-def _holds_on_any_rank(run: Run, condition: bool) -> bool:
-    return bool(run.strategy.sum_numbers([int(condition)]))
-
-
-def _list_suspects(run: Run, path: ComputePath) -> Iterator[tuple[str, ComputePath, str]]:
-    """Yields each setting other than the attention that can cause wrong gradients, the path without it, and advice."""
+def _list_safer_settings(run: Run) -> Iterator[str]:
+    """Yields settings that each turn off a possible cause of wrong gradients, the most likely cause first."""
     training = run.config.training
+    model = unwrap_model(run.strategy.module.model)
+    attention = get_attention(model)
+    if training.sequence_parallel_size > 1:
+        yield "model.attention=eager and training.sequence_parallel_size=1"
+    elif attention != "eager":
+        for fallback in list_attention_fallbacks(model):
+            if fallback != attention:
+                yield f"model.attention={fallback.removeprefix('raylm_')}"
     if training.compile:
-        yield "training.compile", replace(path, compiles=False), "Set training.compile=false."
+        yield "training.compile=false"
+    if training.gradient_checkpointing == "offload":
+        yield "training.gradient_checkpointing=true"
     if training.gradient_checkpointing:
-        remedy = "Set training.gradient_checkpointing=false."
-        if training.gradient_checkpointing == "offload":
-            remedy = "Set training.gradient_checkpointing=true, which does not offload, or false."
-        yield "training.gradient_checkpointing", replace(path, checkpoints_all=False), remedy
+        yield "training.gradient_checkpointing=false"
+    if run.precision != "fp32":
+        yield "training.precision=fp32"
     if run.config.method.quantized:
-        yield "training.method=qlora", replace(path, all_4bit_kernels=False), "Set training.method=lora."
-    remedy = "The fused cross-entropy is wrong on this device. Try another training.precision."
-    yield f"training.precision={run.precision}", replace(path, fuses_loss=False), remedy
-    if path.packs_sequences:
-        yield "data.packing", replace(path, packs_sequences=False), make_policy_use(run.config).packing_remedy
+        yield "training.method=lora (in a new run)"
 
 
 def _describe(difference: GradientDifference) -> str:

@@ -195,8 +195,7 @@ class Rollouts(RolloutEvaluation):
             run.config,
             rank=rank,
             world_size=world_size,
-            # The gradient check starts after this callback, and can turn sharing off on all ranks.
-            shares_prompts=self._shares_prompts and run.strategy.module.shares_prompts,
+            shares_prompts=self._shares_prompts,
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:

@@ -17,7 +17,6 @@ from raylm.errors import ClusterError, RaylmError, first_line
 from raylm.runs.checkpoints.mirror import check_writable
 from raylm.runs.run_dir import RunDir
 from raylm.training.code_fingerprints import list_code_files
-from raylm.training.job import NodeShare
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -66,13 +65,13 @@ class Resources:
             return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
         return {"CPU": self.cpus_per_worker}
 
-    def compute_share(self, node: Mapping[str, float]) -> NodeShare:
-        """Returns a worker's part of the memory of a node with these resources. If runs share the node, its part of the
-        host memory is its part of the GPUs, or without GPUs of the CPUs."""
+    def compute_host_share(self, node: Mapping[str, float]) -> float:
+        """Returns the fraction of a node's host memory that a worker may use. If runs share the node, that's the
+        worker's fraction of its GPUs, or of its CPUs in a run without GPUs."""
         if not self.shares_nodes:
-            return NodeShare(self.gpus_per_worker)
+            return 1.0
         name = "GPU" if self.use_gpu else "CPU"
-        return NodeShare(self.gpus_per_worker, self.per_worker[name] / node[name])
+        return self.per_worker[name] / node[name]
 
 
 def find_resources(config: TrainConfig, run: RunDir) -> Resources:

@@ -322,7 +322,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
             rank=rank,
             world_size=world_size,
             is_node_preempted=is_preempted,
-            share=data.resources.compute_share(read_node_resources()),
+            host_share=data.resources.compute_host_share(read_node_resources()),
         )
 
 

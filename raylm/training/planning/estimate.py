@@ -3,7 +3,7 @@
 It needs neither Ray nor the weights, and makes every check that a run makes before Ray starts.
 """
 
-import math
+from functools import partial
 
 import psutil
 import torch
@@ -12,10 +12,12 @@ from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
+from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
+from raylm.models.structure import unwrap_model
 from raylm.training.checks import check_device
-from raylm.training.planning.checkpointing import MemoryLimits, choose_checkpointing
-from raylm.training.planning.memory import estimate_memory_by_strategy, format_strategy
+from raylm.training.planning.checkpointing import Setting, advise_checkpointing
+from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
@@ -70,14 +72,7 @@ def plan_training(
     node_workers = min(workers, torch.cuda.device_count() or workers) if on_gpu else workers
     node_limit = 0 if memory_gib else psutil.virtual_memory().total
     limit, limit_source = _find_memory_limit(device, workers, memory_gib)
-    checkpointing = str(config.training.gradient_checkpointing).lower()
-    if checkpointing == "auto":
-        limits = MemoryLimits(None, limit)
-        if on_gpu:
-            limits = MemoryLimits(limit, (node_limit or math.inf) / node_workers - PROCESS_BYTES)
-        choice = choose_checkpointing(config, limits, precision)
-        config = config.replace_checkpointing(choice.setting)
-        checkpointing = f"auto uses {choice.describe()}"
+    config = resolve_checkpointing(config, device)
     module, trainable = build_meta_module(config, precision)
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
@@ -99,9 +94,8 @@ def plan_training(
             rate_source += ", assuming A100 GPUs"
     micro_batch_tokens = config.micro_batch_tokens
     mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
-    memory = estimate_memory_by_strategy(
-        module,
-        config,
+    estimate_memory = partial(
+        estimate_memory_by_strategy,
         tokens=micro_batch_tokens,
         loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio)),
         sequences=max(1, micro_batch_tokens // max(1, mean_length)),
@@ -109,7 +103,17 @@ def plan_training(
         limit_bytes=limit,
         on_gpu=on_gpu,
     )
+
+    def estimate_with_checkpointing(setting: Setting) -> Memory:
+        variant = config.replace_checkpointing(setting)
+        variant_module, _ = build_meta_module(variant, precision)
+        return estimate_memory(variant_module, variant, alternatives=())[0]
+
+    memory = estimate_memory(module, config)
     chosen = next(estimate for estimate in memory if estimate.chosen)
+    advice = advise_checkpointing(
+        config, unwrap_model(module.model), chosen, estimate_with_checkpointing, on_gpu=on_gpu, limit_bytes=limit
+    )
     rank_bytes = PROCESS_BYTES + chosen.host
     if not on_gpu:
         rank_bytes += chosen.peak
@@ -137,7 +141,7 @@ def plan_training(
         rate_source=rate_source,
         seconds=tokens / rate,
         gradient_checkpointing=config.training.gradient_checkpointing,
-        checkpointing=checkpointing,
+        checkpointing_advice=advice,
         limit_bytes=limit,
         limit_source=limit_source,
         memory=memory,

@@ -25,7 +25,6 @@ from raylm.models.nf4 import count_original_elements, find_quantizable_linears
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
-from raylm.objectives.shared_prefix import MAX_SHARING_FACTOR
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
 from raylm.training.planning.lisa import convert_parked_matrices, count_parked_bytes
 from raylm.training.planning.optimizer_state import estimate_sharded_optimizer_bytes, estimate_state_bytes
@@ -129,7 +128,8 @@ def estimate_memory_by_strategy(
     limit_bytes: memory of a rank on the device.
     """
     blocks = list(get_decoder_blocks(module.model))
-    zero_settings = _build_zero_settings(config, module)
+    hidden_size = module.model.config.get_text_config().hidden_size
+    zero_settings = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
 
     def trace(scattered: bool, accumulated: bool, converted: bool) -> TracedMemory:
         return trace_micro_batch(
@@ -137,7 +137,6 @@ def estimate_memory_by_strategy(
             tokens=tokens,
             loss_tokens=loss_tokens,
             sequences=sequences,
-            group_size=MAX_SHARING_FACTOR if config.objective.is_online else 1,  # stored pairs count in full
             precision=precision,
             accumulated=accumulated,
             scattered=[p for block in blocks for p in block.parameters()] if scattered else (),
@@ -164,30 +163,6 @@ def estimate_memory_by_strategy(
         estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
     convert_parked_matrices(module, config, precision)
     return tuple(estimates)
-
-
-def compare_with_fsdp(module: LossModule, config: TrainConfig, precision: str) -> tuple[int, int]:
-    """Returns the bytes of weights, gradients and optimizer state of a rank, offloaded ones included: with the
-    configured strategy, and with `fsdp`. Traces nothing. module: as for `estimate_memory_by_strategy`."""
-    blocks = list(get_decoder_blocks(module.model))
-    zero_settings = _build_zero_settings(config, module)
-    nothing = TracedMemory(activations=0, loss=0, peak=0, offloaded=0)
-
-    def estimate(variant: TrainConfig) -> int:
-        convert_parked_matrices(module, variant, precision)
-        memory = _estimate_memory(
-            variant, module, blocks, lambda *_: nothing, zero_settings, precision=precision, on_gpu=True, chosen=False
-        )
-        return memory.weights + memory.gradients + memory.optimizer
-
-    with_fsdp = estimate(_replace_strategy(config, "fsdp", {}))
-    return estimate(config), with_fsdp
-
-
-def _build_zero_settings(config: TrainConfig, module: LossModule) -> Mapping[str, Any]:
-    hidden_size = module.model.config.get_text_config().hidden_size
-    zero: Mapping[str, Any] = build_deepspeed_config(config, hidden_size=hidden_size)["zero_optimization"]
-    return zero
 
 
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:

@@ -21,7 +21,8 @@ class Plan(ReadableResult):
     rejected: unusable rows by reason, among the rows that were read.
     sequences: number of training sequences before packing.
     packed_sequences_per_step: number of packed sequences in a global batch.
-    gradient_checkpointing: its value, with `auto` resolved. checkpointing: the same as text, with the reason.
+    gradient_checkpointing: its value, with `auto` resolved.
+    checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).
     seconds: duration at `tokens_per_second`.
     limit_bytes: memory for the tensors of a rank.
@@ -57,7 +58,7 @@ class Plan(ReadableResult):
     rate_source: str
     seconds: float
     gradient_checkpointing: bool | int | str
-    checkpointing: str
+    checkpointing_advice: str
     limit_bytes: int
     limit_source: str
     memory: tuple[Memory, ...]
@@ -114,7 +115,7 @@ def format_plan(plan: Plan) -> list[str]:
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         f"time            {duration} at {plan.tokens_per_second:,.0f} tokens/s ({plan.rate_source})",
-        f"checkpointing   {plan.checkpointing}",
+        f"checkpointing   {str(plan.gradient_checkpointing).lower()}",
         "",
         f"memory of one rank in GiB; {format_gib(plan.limit_bytes)} available ({plan.limit_source})",
         *_format_totals(plan.memory),
@@ -124,6 +125,8 @@ def format_plan(plan: Plan) -> list[str]:
     ]
     if not plan.fits:
         lines.append(f"{plan.strategy} does not fit.")
+    if plan.checkpointing_advice:
+        lines.append(plan.checkpointing_advice)
     return lines
 
 

@@ -10,10 +10,9 @@ import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
@@ -21,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from raylm.data.batching.batch import PackedBatch, collate
+from raylm.data.batching.batch import PackedBatch
 from raylm.models.attention.state_space import find_mixers
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
@@ -66,7 +65,6 @@ def trace_micro_batch(
     tokens: int,
     loss_tokens: int,
     sequences: int,
-    group_size: int = 1,
     precision: str,
     accumulated: bool,
     scattered: Collection[nn.Parameter] = (),
@@ -75,7 +73,6 @@ def trace_micro_batch(
     """Traces one forward and backward pass of a module on the meta device.
 
     tokens, loss_tokens, sequences: size of the micro-batch.
-    group_size: above 1, almost all tokens are a prompt that so many sequences share. `sequences` is then ignored.
     accumulated: whether gradients of an earlier micro-batch exist, as with gradient accumulation.
     scattered: parameters whose gradients leave this rank as soon as they are complete.
     converted: whether matrices among them are gathered in the dtype of matrix products, so that the backward pass keeps
@@ -98,9 +95,6 @@ def trace_micro_batch(
     model = unwrap_model(module.model)
     module.train()
     batch = _build_meta_batch(tokens, sequences, loss_tokens)
-    module.shares_prompts = group_size > 1
-    if module.shares_prompts:
-        batch = _build_meta_group(tokens, group_size, loss_tokens)
     try:
         with autocast(precision, CPU), _use_reference_code(model), _MetaOperatorMode(loss_tokens, dtype), live:
             hidden = module.compute_hidden_states(model, batch)
@@ -247,13 +241,6 @@ def _backward(loss: Tensor) -> None:
 
 def _drop_gradient(parameter: nn.Parameter) -> None:
     parameter.grad = None
-
-
-def _build_meta_group(tokens: int, group_size: int, loss_tokens: int) -> PackedBatch:
-    """Returns the group with the most repeated keys and values: each completion has one token."""
-    ids = np.zeros(max(0, tokens - group_size) + 1, np.int32)
-    batch = collate([ids] * group_size, [np.ones(len(ids), bool)] * group_size)
-    return replace(batch, group_sizes=(group_size,), loss_tokens=loss_tokens).to(META)
 
 
 def _build_meta_batch(tokens: int, sequences: int, loss_tokens: int) -> PackedBatch:

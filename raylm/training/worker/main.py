@@ -13,6 +13,7 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
+from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.objectives.build import make_module
@@ -36,13 +37,13 @@ from raylm.training.callbacks.metrics import Metrics
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import NodeShare, WorkerData, WorkerJob, WorkerResult
+from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
-from raylm.training.worker.memory import choose_experts_folder, resolve_checkpointing
+from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
@@ -138,12 +139,12 @@ def run_worker(
     rank: int,
     world_size: int,
     is_node_preempted: Callable[[], bool] = lambda: False,
-    share: NodeShare | None = None,
+    host_share: float = 1.0,
 ) -> WorkerResult:
     """Trains on this rank. Rank 0 also exports the model.
 
     is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
-    share: this worker's part of the memory. Default: all that is free.
+    host_share: the fraction of the node's host memory that this worker may use.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
@@ -156,8 +157,7 @@ def run_worker(
     start_step = job.read_start_step()
     log_overview(job, device, precision, start_step=start_step, rank=rank, world_size=world_size)
     convert_models(config, device, world_size)
-    share = share or NodeShare()
-    config = resolve_checkpointing(config, device, precision, share, rank=rank, world_size=world_size)
+    config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
 
     def place_model(model: "PreTrainedModel") -> Strategy:
@@ -175,7 +175,7 @@ def run_worker(
             world_size=world_size,
         )
 
-    experts_folder = choose_experts_folder(job, device, share, rank=rank, world_size=world_size)
+    experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
     strategy = load_checked(use, device, precision, place_model)
     group_size = config.training.sequence_parallel_size

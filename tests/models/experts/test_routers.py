@@ -160,19 +160,18 @@ def test_the_check_of_gradients_has_a_result_although_rounding_chooses_the_exper
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_check_of_gradients_finds_faults(fault: str, undecided_model: Path, tmp_path: Path) -> None:
-    with plant_fault(fault, "segments"):
-        [message] = _check(undecided_model, tmp_path, CHECK, BF16)
-    assert "the run uses eager attention instead" in message
+    with plant_fault(fault, "segments"), pytest.raises(ModelError, match="differs by"):
+        _check(undecided_model, tmp_path, CHECK, BF16)
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("fault", "expected"), [("window", "the run uses eager attention instead"), ("", AGREE)])
-def test_the_check_of_gradients_finds_an_ignored_window(fault: str, expected: str, tmp_path: Path) -> None:
+def test_the_check_of_gradients_finds_an_ignored_window(tmp_path: Path) -> None:
     model = _build_deep_model(0, num_hidden_layers=3, sliding_window=16)
     _make_scores_close(model, 0.01).save_pretrained(tmp_path / "model")
-    with plant_fault(fault, "segments"):
-        [message] = _check(tmp_path / "model", tmp_path / "run", CHECK, BF16)
-    assert expected in message
+    [message] = _check(tmp_path / "model", tmp_path / "right", CHECK, BF16)
+    assert message.startswith(AGREE)
+    with plant_fault("window", "segments"), pytest.raises(ModelError, match="differs by"):
+        _check(tmp_path / "model", tmp_path / "wrong", CHECK, BF16)
 
 
 @pytest.mark.slow

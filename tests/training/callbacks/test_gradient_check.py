@@ -2,18 +2,17 @@
 
 import math
 import pkgutil
+import re
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.attention import packed
 from raylm.objectives import gradients
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.single import SingleStrategy
@@ -89,9 +88,19 @@ def test_a_small_difference_only_warns(tiny_model_dir: Path, tmp_path: Path) -> 
 
 def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Its weights are 0, so the objective gives the decoder no gradient."""
-    with plant_fault("missing", "segments"):
-        [message] = _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
-    assert "the run uses eager attention instead. It needs more memory" in message
+    with plant_fault("missing", "segments"), pytest.raises(ModelError, match="differs by"):
+        _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
+
+
+@pytest.mark.parametrize(("fault", "settings"), [("scale", []), ("shared", ["objective.name=simpo"])])
+def test_faulty_attention_stops_the_run_and_the_advice_works(
+    fault: str, settings: list[str], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    with plant_fault(fault, "segments"):
+        with pytest.raises(ModelError, match=r"Set model\.attention=eager\."):
+            _check(tiny_model_dir, tmp_path, CHECK, *settings)
+        [message] = _check(tiny_model_dir, tmp_path, CHECK, *settings, "model.attention=eager")
+    assert message.startswith(AGREE)
 
 
 def test_a_score_head_alone_is_not_checked(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -152,21 +161,29 @@ def test_a_single_process_holds_one_gradient_at_a_time(tiny_model_dir: Path, tmp
 
 
 @pytest.mark.parametrize(
-    ("function", "setting", "where"),
+    ("function", "setting"),
     [
-        ("raylm.objectives.gradients.next_token_loss", CHECKPOINTING, "training.precision=fp32"),
-        ("transformers.modeling_utils.checkpoint", CHECKPOINTING, "training.gradient_checkpointing"),
-        ("bitsandbytes.matmul_4bit", "training.method=qlora", "training.method=qlora"),
+        ("raylm.objectives.gradients.next_token_loss", "training.precision=bf16"),
+        ("transformers.modeling_utils.checkpoint", CHECKPOINTING),
+        ("bitsandbytes.matmul_4bit", "training.method=qlora"),
     ],
 )
-def test_the_error_names_the_setting(
-    function: str, setting: str, where: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_the_settings_in_the_error_avoid_the_fault(
+    function: str, setting: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     right = pkgutil.resolve_name(function)
-    monkeypatch.setattr(function, lambda *arguments, **options: scale_gradient(right(*arguments, **options), 2))
-    with pytest.raises(ModelError, match="check_gradients=false skips") as error:
+
+    def wrong(*arguments: Any, **options: Any) -> torch.Tensor:
+        is_faulty = "bf16" not in setting or torch.is_autocast_enabled("cpu")
+        return scale_gradient(right(*arguments, **options), 3 if is_faulty else 1)
+
+    monkeypatch.setattr(function, wrong)
+    with pytest.raises(ModelError, match="differs by") as error:
         _check(tiny_model_dir, tmp_path, CHECK, setting)
-    assert error.value.where == where
+    *advised, skip = re.findall(r"\w+\.\w+=\w+", error.value.remedy)
+    assert skip == "training.check_gradients=false"
+    [message] = _check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
+    assert message.startswith(AGREE)
 
 
 @pytest.mark.slow
@@ -257,22 +274,3 @@ def test_all_ranks_stop_with_the_same_error(
     [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
     assert first == second
     assert "Set model.attention=eager" in first
-
-
-def train_with_own_attention(rank: int, world_size: int, config: TrainConfig) -> list[str]:
-    """Rank 0 has a faulty `segments`, which shares prompts, and rank 1 has `eager`. Returns the check's messages."""
-    with (
-        mock.patch.object(packed, "_select_fastest", return_value=["segments", "eager"][rank]),
-        plant_fault("missing", "segments"),
-        record_messages() as messages,
-    ):
-        train_rank(rank, world_size, config, PairRows())
-    return messages
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(120)
-def test_ranks_with_different_attention_find_a_fallback(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
-    settings = ["training.strategy=ddp", "cluster.num_workers=2", "objective.name=simpo", "training.max_steps=1", CHECK]
-    [message], _ = pool.run(2, train_with_own_attention, make_config(tiny_model_dir, tmp_path, *settings))
-    assert "the run uses eager attention instead" in message

@@ -2,6 +2,7 @@
 
 import errno
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -74,17 +75,23 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     [
         (False, torch.OutOfMemoryError("CUDA out of memory."), ["true", "offload"]),
         (True, torch.OutOfMemoryError("CUDA out of memory."), ["offload"]),
-        ("offload", torch.OutOfMemoryError("CUDA out of memory."), []),
         (True, MemoryError(), []),
-        ("offload", MemoryError(), ["true"]),
+        (False, MemoryError(), ["true"]),
     ],
 )
 def test_advice_about_memory_knows_what_auto_chose(
-    job: WorkerJob, choice: bool | str, error: Exception, advised: list[str]
+    job: WorkerJob, choice: bool, error: Exception, advised: list[str]
 ) -> None:
     events = EventsWriter(job.run.path)
     events.write("placing the model", checkpointing=choice)
     events.write("training")
+    assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
+
+
+@pytest.mark.parametrize(("error", "advised"), [(RuntimeError("CUDA out of memory."), []), (MemoryError(), ["true"])])
+def test_advice_about_memory_with_offloading(job: WorkerJob, error: Exception, advised: list[str]) -> None:
+    job = replace(job, config=job.config.replace_checkpointing("offload"))
+    EventsWriter(job.run.path).write("training")
     assert re.findall(r"gradient_checkpointing=(\w+)", str(explain_error(error, job, where="rank 0"))) == advised
 
 

@@ -11,7 +11,6 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import NodeShare
 from raylm.training.launch import nodes
 from raylm.training.launch.nodes import (
     Resources,
@@ -272,6 +271,6 @@ def test_a_gpu_that_pytorch_cannot_use_is_an_error(monkeypatch: pytest.MonkeyPat
 
 def test_workers_of_concurrent_runs_get_a_part_of_the_host_memory() -> None:
     node = {"CPU": 16.0, "GPU": 4.0}
-    assert Resources(1, 2, True, gpus_per_worker=0.5).compute_share(node) == NodeShare(0.5, 1)
-    assert Resources(1, 2, True, gpus_per_worker=0.25, shares_nodes=True).compute_share(node) == NodeShare(0.25, 1 / 16)
-    assert Resources(1, 2, False, shares_nodes=True).compute_share(node).host == 1 / 8
+    assert Resources(1, 2, True, gpus_per_worker=0.5).compute_host_share(node) == 1
+    assert Resources(1, 2, True, gpus_per_worker=0.25, shares_nodes=True).compute_host_share(node) == 1 / 16
+    assert Resources(1, 2, False, shares_nodes=True).compute_host_share(node) == 1 / 8

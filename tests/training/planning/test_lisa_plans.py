@@ -13,7 +13,6 @@ ROOT = Path(__file__).parents[3]
 GIB = 2**30
 SMALL = {"hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32, "num_attention_heads": 32}
 TWO_BLOCKS = "lisa.num_active_layers=2"
-CHECKPOINTING = "training.gradient_checkpointing=true"
 ACCUMULATION = "training.global_batch_size=8"
 
 
@@ -29,7 +28,7 @@ def _plan(folder: Path, sizes: dict[str, int], *settings: str, memory_gib: float
 
 def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
     """DeepSpeed does not park them."""
-    plan = _plan(tmp_path, {**SMALL, "num_hidden_layers": 3}, CHECKPOINTING, "checkpoint.asynchronous=false")
+    plan = _plan(tmp_path, {**SMALL, "num_hidden_layers": 3}, "checkpoint.asynchronous=false")
     rows = {row.name: row for row in plan.memory}
     block = 4 * 4096 * 4096 + 3 * 4096 * 11008
     assert (plan.device, plan.fits) == ("cuda", True)
@@ -44,7 +43,8 @@ def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_pat
     ids=["one block", "two blocks", "gradient accumulation"],
 )
 def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str, ...], peak_gib: float) -> None:
-    plan = _plan(tmp_path, SMALL, CHECKPOINTING, "data.loss_on=all", *settings)
+    plan = _plan(tmp_path, SMALL, "data.loss_on=all", *settings)
+    assert plan.fits or ACCUMULATION in settings
     assert plan.parameters == 6_738_415_616
     assert round(plan.chosen.peak / GIB, 1) == peak_gib
     assert plan.chosen.activations < GIB, "the accumulated gradients are no activations"

@@ -193,19 +193,6 @@ def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
     assert full.chosen.optimizer - lisa.chosen.optimizer == pytest.approx(2 * block * 8, rel=0.02)
 
 
-@pytest.mark.parametrize(("method", "stage"), [("lisa", 3), ("lisa", 0), ("full", 3)])
-def test_lisa_with_deepspeed_says_what_fsdp_would_save(
-    make_plan: Any, caplog: pytest.LogCaptureFixture, method: str, stage: int
-) -> None:
-    settings = [f"training.method={method}", "training.strategy=deepspeed", f"deepspeed.stage={stage}", *BATCH]
-    plan = make_plan(*settings, "cluster.num_workers=2", "training.precision=bf16")
-    held = {row.name: row.weights + row.gradients + row.optimizer for row in plan.memory}
-    percent = 100 * (1 - held["fsdp"] / held["deepspeed stage=3"])
-    is_expected = (method, stage) == ("lisa", 3)
-    assert ("LISA with DeepSpeed" in caplog.text) == is_expected
-    assert (f"({percent:.0f} %): set training.strategy=fsdp" in caplog.text) == is_expected
-
-
 def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any, tmp_path: Path) -> None:
     """With eight tokens and few gathered weights, the update is the peak."""
     short = tmp_path / "short.jsonl"
@@ -289,15 +276,24 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
-def test_a_plan_shows_what_auto_chooses(make_plan: Any) -> None:
-    roomy = make_plan()
-    assert roomy.gradient_checkpointing is False
-    assert any(line.startswith("checkpointing   auto uses false: a rank") for line in format_plan(roomy))
-    tight = make_plan(memory_gib=(PROCESS_BYTES + roomy.chosen.peak + roomy.chosen.host) / 2**30)
-    assert tight.gradient_checkpointing is True
-    assert tight.chosen.activations < roomy.chosen.activations
-    on_gpu = make_plan("cluster.use_gpu=true", memory_gib=80)  # also on a machine without one
-    assert on_gpu.checkpointing.endswith("of 72.00 GiB of GPU memory")
+def test_a_plan_for_gpus_advises_on_checkpointing(make_plan: Any) -> None:
+    settings = ["cluster.use_gpu=true", *LARGE_MICRO_BATCH]
+    roomy = make_plan(*settings, memory_gib=80)
+    assert "checkpointing   true" in format_plan(roomy)
+    assert format_plan(roomy)[-1].startswith("training.gradient_checkpointing=false is faster and also fits")
+    assert not make_plan(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
+    peak_gib = roomy.chosen.peak / 2**30
+    assert not make_plan(*settings, memory_gib=1.2 * peak_gib).checkpointing_advice
+    tight = make_plan(*settings, memory_gib=0.99 * peak_gib)
+    assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=offload would fit")
+    assert make_plan(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits
+
+
+def test_a_plan_for_cpus_advises_checkpointing_only_if_memory_is_tight(make_plan: Any) -> None:
+    roomy = make_plan(*LARGE_MICRO_BATCH, memory_gib=80)
+    assert (roomy.gradient_checkpointing, roomy.checkpointing_advice) == (False, "")
+    tight = make_plan(*LARGE_MICRO_BATCH, memory_gib=(PROCESS_BYTES + roomy.chosen.peak) / 2**30)
+    assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=true would fit")
 
 
 def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
@@ -396,6 +392,7 @@ def test_state_that_one_rank_owns_is_planned_by_owner(make_plan: Any) -> None:
     assert rows["deepspeed stage=3"].optimizer == rows["fsdp"].optimizer
 
 
+LARGE_MICRO_BATCH = ["data.max_seq_len=512", "training.micro_batch_size=2", "training.global_batch_size=2"]
 BATCH = ("training.global_batch_size=2",)
 
 
