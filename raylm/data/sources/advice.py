@@ -61,15 +61,13 @@ class UnusedContent:
     num_rows: int
     prompt_use: PromptUse | None = None
 
-    def to_error(self, texts: Sequence[str] = ()) -> DataError:
-        """Returns the error that stops a run. texts: all rows as JSON, if they are not from a file."""
+    def to_error(self) -> DataError:
+        """Returns the error that stops a run."""
+        raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
+        first_rows = list(_load_rows(raw.text for raw in islice(raw_rows, 1)))
+        examples = first_rows
         if self.file.dataset:
-            raw_rows = (raw for raw in read_rows(self.file.path, self.file.options) if raw.index == self.index)
-            first_rows = list(_load_rows(raw.text for raw in islice(raw_rows, 1)))
             examples = [*_read_examples(self.file.dataset), *first_rows]
-        else:
-            first_rows = list(_load_rows(texts[self.index : self.index + 1]))
-            examples = _choose_examples(_load_rows(texts))
         detect = detect_prompt_format if self.prompt_use else detect_format
         format_name = next((detect(rename_columns(row, self.file.columns)) for row in first_rows), "NAME")
         names = join_names(self.columns)
@@ -81,11 +79,7 @@ class UnusedContent:
         problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
         setting = _suggest_setting(examples, self.file.dataset, self.prompt_use)
         purpose = "the prompt" if self.prompt_use else "training"
-        if self.file.dataset:
-            action = f"set `format: {format_name}` for this dataset"
-        else:
-            action = "remove it from the rows"
-        ignore = f"If this content is not meant for {purpose}, {action}."
+        ignore = f"If this content is not meant for {purpose}, set `format: {format_name}` for this dataset."
         if self.prompt_use and self.prompt_use.has_kwargs:
             ignore += " If only a reward function needs a column, name it as an argument."
         remedy = f"{setting} {ignore}" if setting else f"{ignore} {_OTHERWISE}"
