@@ -252,11 +252,11 @@ def derive_seed(seed: int, key: str | int) -> int:
     return int.from_bytes(digest, "big") >> 2
 
 
-def make_final_only_params(*, n: int, max_tokens: int | None) -> "SamplingParams":
+def make_final_only_params(*, n: int) -> "SamplingParams":
     """Returns parameters with which `generate` yields one output, at the end. vLLM does not export this option."""
     from vllm.sampling_params import RequestOutputKind, SamplingParams
 
-    return SamplingParams(n=n, max_tokens=max_tokens, output_kind=RequestOutputKind.FINAL_ONLY)
+    return SamplingParams(n=n, max_tokens=None, output_kind=RequestOutputKind.FINAL_ONLY)
 
 
 def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":

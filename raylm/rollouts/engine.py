@@ -262,7 +262,7 @@ class RolloutEngine:
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
-        requested = make_final_only_params(n=request.num_generations, max_tokens=None)
+        requested = make_final_only_params(n=request.num_generations)
         params = self._make_sampling_params(requested, request.key)
         ids = request.prompt.ids
         outputs = [

@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 FAST = ("llama", "gemma3_text", "gpt_oss", "qwen3_moe")
 """Families with each kind of mask. The others are slow tests."""
 SETTINGS = {
-    "full": ["training.gradient_checkpointing=true"],
+    "full": ["training.gradient_checkpointing=false"],
     "flex": ["model.attention=flex_attention"],
     "lora": ["training.method=lora", "training.gradient_checkpointing=offload"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"],

@@ -118,7 +118,7 @@ def test_objectives(objective: str, tmp_path: Path) -> None:
     _assert_same_losses(tmp_path, [f"objective.name={objective}"], [], PairRows(), "fp32")
 
 
-@pytest.mark.parametrize("setting", ["training.gradient_checkpointing=true", "training.compile=true"])
+@pytest.mark.parametrize("setting", ["training.gradient_checkpointing=false", "training.compile=true"])
 def test_what_changes_memory_and_speed_only(setting: str, tmp_path: Path) -> None:
     _assert_same_losses(tmp_path, [], [setting], Rows(), "fp32")
 
