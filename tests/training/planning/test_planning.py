@@ -392,7 +392,8 @@ def test_state_that_one_rank_owns_is_planned_by_owner(make_plan: Any) -> None:
     assert rows["deepspeed stage=3"].optimizer == rows["fsdp"].optimizer
 
 
-LARGE_MICRO_BATCH = ["data.max_seq_len=512", "training.micro_batch_size=2", "training.global_batch_size=2"]
+LARGE_MICRO_BATCH = ["data.max_seq_len=512", "training.micro_batch_size=8", "training.global_batch_size=8"]
+"""Block inputs outweigh the gradients here, so offloading lowers the peak."""
 BATCH = ("training.global_batch_size=2",)
 
 
