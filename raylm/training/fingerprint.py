@@ -17,7 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, SESSION, TOKENS, WINDOWS
+from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, WINDOWS
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
 from raylm.utils.imports import remove_fingerprint
 from raylm.utils.ray_jobs import make_job_paths_relative
@@ -92,8 +92,6 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
     model = Model(config.model.path, config.model.revision, "sample" if needs_base else "none")
     fingerprint[CONTENT] = fingerprint_content(model)
-    if not config.data.train:
-        fingerprint[SESSION] = True
     fingerprint[_DATE] = config.data.date.isoformat()
     if not config.objective.is_online:  # the section then only affects evaluations
         fingerprint["rollout"] = None
@@ -140,5 +138,3 @@ def pin_learning_rate(config: TrainConfig, fingerprint: Mapping[str, Any]) -> Tr
         return config
     optimizer = config.optimizer.model_copy(update={"learning_rate": fingerprint["optimizer"]["learning_rate"]})
     return config.model_copy(update={"optimizer": optimizer})
-
-

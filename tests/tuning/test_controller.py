@@ -156,8 +156,6 @@ def test_a_resumed_sweep_starts_with_unfinished_trials_and_skips_ended_ones(sett
     assert [start(third) for _ in range(4)] == [1, 2, 3, None]
 
 
-
-
 def test_a_sweep_ends_when_it_reaches_a_limit_of_the_budget(settings: dict[str, Any]) -> None:
     tokens = make_controller(settings, budget={"tokens": 25})
     assert start(tokens) == 0

@@ -37,20 +37,6 @@ CONTENT = "model (its content)"
 ROWS = "data (its rows)"
 TOKENS = "data (its tokens)"
 WINDOWS = "data (its windows)"
-SESSION = "session"
-"""Key in the fingerprint of `raylm.Session`."""
-_DATA_ORDER = (
-    "data.max_seq_len",
-    "data.packing",
-    "data.shuffle",
-    "data.train_ratio",
-    "data.split_seed",
-    "data.template (its content)",
-    "data.train (weights)",
-    "training.global_batch_size",
-)
-"""Keys of a fingerprint that describe the order of the data. A session has none, so they may differ before and
-after."""
 
 
 def format_state_file_name(rank: int, world_size: int) -> str:
@@ -268,9 +254,7 @@ def check_fingerprint(
     """
     before = flatten(earlier.fingerprint)
     now = flatten(fingerprint)
-    may_change: tuple[str, ...] = (*MAY_CHANGE, "model.path")
-    if SESSION in before or SESSION in now:
-        may_change += _DATA_ORDER
+    may_change = (*MAY_CHANGE, "model.path")
     for key in dict.fromkeys([*now, *before]):
         if key.startswith((ROWS, TOKENS, WINDOWS)) and not (key in before and key in now):
             continue  # the data aren't tokenized yet, or only one side has several windows

@@ -52,4 +52,4 @@ def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str,
 
 @pytest.mark.slow
 def test_the_example_fits_into_24_gb_with_two_blocks_and_gradient_accumulation(tmp_path: Path) -> None:
-    assert _plan(tmp_path, SMALL, TWO_BLOCKS, ACCUMULATION).fits
+    assert _plan(tmp_path, SMALL, TWO_BLOCKS, ACCUMULATION, "training.gradient_checkpointing=offload").fits
