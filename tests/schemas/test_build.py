@@ -80,7 +80,7 @@ CASES = [
     ("train", RUN + "optimizer.learning_rate: 2e-4", "optimizer.learning_rate", "optimizer.learning_rat"),
     ("train", RUN + "training: {method: lora}", "lora", "lorra"),
     ("train", RUN + "data: {max_seq_len: 8}", "8", "7"),
-    ("train", RUN + "data: {eval: [a.csv, {path: b.csv, since: 2026-12-24}]}", "path: b.csv, ", ""),
+    ("train", RUN + "data: {eval: [a.csv, {path: b.csv, name: b}]}", "path: b.csv, ", ""),
     ("train", RUN + "metrics: {report_to: [wandb], wandb.entity: me}", "entity", "entiti"),
     ("sweep", SWEEP + "space: {lora.rank: {choice: [4, 8]}}\nsearch: optuna", "optuna", "optima"),
     ("sweep", SWEEP + "space: {optimizer: {learning_rate: suggested}}", "suggested", "0.1"),
