@@ -8,7 +8,6 @@ import logging
 import os
 import shutil
 import signal
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -18,6 +17,7 @@ from urllib.request import Request, urlopen
 
 import psutil
 import pytest
+import torch
 
 from examples.vision.tiny import build_model as build_vision_model
 from raylm.utils.cluster import connect_to_ray
@@ -46,6 +46,9 @@ def pytest_configure() -> None:
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # a slow test that needs the hub removes it
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
+    startup = str(Path(__file__).with_name("startup"))
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), startup]))
+    torch.set_num_threads(1)  # PyTorch was imported before OMP_NUM_THREADS was set
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -75,10 +78,11 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def torch_seed() -> None:
-    """Makes random tensors independent of the tests that ran before."""
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.manual_seed(0)
+def torch_state() -> Iterator[None]:
+    """Makes random tensors and the thread count, which a training run changes, independent of earlier tests."""
+    torch.default_generator.manual_seed(0)
+    yield
+    torch.set_num_threads(1)
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,5 @@
-"""A cluster on this machine that `ray start` has started, as an operator would: a head node, and more if needed."""
+"""A head node on this machine, started with `ray start` as an operator would."""
 
-import json
 import os
 import secrets
 import subprocess
@@ -40,9 +39,7 @@ class HeadNode:
 
 
 @contextmanager
-def head_node(
-    *, num_cpus: int, labels: Mapping[str, str] | None = None, resources: Mapping[str, float] | None = None
-) -> Iterator[HeadNode]:
+def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
     port = free_port()
     dashboard_port = free_port()
@@ -56,35 +53,11 @@ def head_node(
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
         }
         options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
-        options += [f"--ray-client-server-port={free_port()}", *_describe_node(num_cpus, labels, resources)]
+        options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}"]
         head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
         with _run_node(options, environment, log=folder / "start.log"):
             wait_until(lambda: _accepts_jobs(head), "the head node accepts jobs")
             yield head
-
-
-@contextmanager
-def worker_node(
-    head: HeadNode,
-    *,
-    num_cpus: int,
-    labels: Mapping[str, str] | None = None,
-    resources: Mapping[str, float] | None = None,
-) -> Iterator[None]:
-    """Runs another node of the cluster of `head`. Its processes see the same files as those of the head node."""
-    options = [f"--address={head.address}", *_describe_node(num_cpus, labels, resources)]
-    with long_temp_dir() as folder:
-        # In the folder of the head node, it would replace the working directory of a running job by its own copy.
-        options.append(f"--temp-dir={create_short_link(str(folder))}/ray")
-        with _run_node(options, head.environment, log=folder / "start.log"):
-            yield
-
-
-def _describe_node(num_cpus: int, labels: Mapping[str, str] | None, resources: Mapping[str, float] | None) -> list[str]:
-    options = [f"--num-cpus={num_cpus}", f"--resources={json.dumps(dict(resources or {}))}"]
-    if labels:
-        options.append("--labels=" + ",".join(f"{name}={value}" for name, value in labels.items()))
-    return options
 
 
 @contextmanager

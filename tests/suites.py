@@ -68,7 +68,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
-    config.addinivalue_line("markers", "slow: kills, several hosts, soak, real models, and long tables")
+    config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
     config.addinivalue_line("markers", "gpu: needs a CUDA device")
     config.stash[_PROCESSES] = SharedProcesses()
 

@@ -29,7 +29,7 @@ class Hosts:
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "RAYLM_"))},
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "tests/startup")]),
             "ROOT": str(self.folder),
             "VISIBLE": visible,
             "OWNER": str(os.getpid()),
