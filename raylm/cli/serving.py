@@ -181,20 +181,13 @@ def _chat(options: Namespace) -> None:
 
 
 def _choose_system_prompt(model: str) -> str | None:
-    """Returns the system prompt of the run of a model or adapter, and reports it. Warns if the training had one whose
-    text is unknown."""
-    from raylm.data.templates.traits import digest_text
-    from raylm.models.export.input_profile import read_input_profile
+    """Returns the system prompt of the run of a model or adapter, and reports it."""
     from raylm.runs.system_prompt import read_system_prompt
 
     system = read_system_prompt(model)
-    profile = read_input_profile(Path(model))
     if system:
         shown = textwrap.shorten(system, _MAX_SHOWN_CHARACTERS, placeholder=" …")
         print(f'Using the system prompt of the run (--system "" for none): {shown}', file=sys.stderr)
-    if profile and profile.needs_system_prompt and profile.system != digest_text(system or ""):
-        kind = "another" if system else "a"
-        print(f"{model} was trained with {kind} system prompt. Pass its text with --system.", file=sys.stderr)
     return system
 
 

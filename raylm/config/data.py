@@ -159,8 +159,7 @@ class DataConfig(BaseConfig):
     They become defaults of the exported template, so servers use them too."""
     system: str | None = None
     """System prompt for conversations that have none, in training and evaluation. The exported model does not add
-    it: send it with each request, as `raylm chat RUN` and `raylm generate system=` do. A server counts the requests
-    that lack it (docs/drift.md)."""
+    it: send it with each request, as `raylm chat RUN` and `raylm generate system=` do."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
     """Date that a chat template writes if it shows the current date, such as 2026-12-24. Default: the day of the first
     start, which resumed runs and the trials of a sweep keep."""

@@ -17,7 +17,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from raylm.config.engine import check_no_secrets
 from raylm.errors import ConfigError, ServingError, first_line
 from raylm.inference.result_log import Line, ResultLog
-from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 
 if TYPE_CHECKING:
     from openai import APIError
@@ -64,7 +63,7 @@ class ApiClient:
         api_key = os.environ.get(api_key_env) or "none"
         query = dict(parse_qsl(parts.query))
         self._secrets = [api_key, *query.values()]
-        headers = {IGNORE_DRIFT_HEADER: "1"}  # the questions of a test are not traffic
+        headers = {}
         if parts.username or parts.password:
             user = unquote(parts.username or "")
             password = unquote(parts.password or "")

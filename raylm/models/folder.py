@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.errors import ModelError
-from raylm.models.export.input_profile import GGUF_KEY, PROFILE_FILE
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
@@ -51,7 +50,6 @@ _SIGNATURE = "\n<!-- written by raylm: "
 SMALL_FILES = (
     "*config.json",
     "verify.json",
-    PROFILE_FILE,
     "added_tokens.json",
     "*chat_template*",
     "merges.txt",
@@ -449,8 +447,7 @@ def _convert_gguf(file: Path, target: Path) -> None:
     tokenizer = load_gguf_tokenizer(file)
     logger.info("converting %s, once", file.name)
     # bf16 would round away the small changes of a training for which a file has a wider type.
-    reader = gguf.GGUFReader(file)
-    types = {tensor.tensor_type.name for tensor in reader.tensors if len(tensor.shape) > 1}
+    types = {tensor.tensor_type.name for tensor in gguf.GGUFReader(file).tensors if len(tensor.shape) > 1}
     dtype = {("F32",): torch.float32, ("F16",): torch.float16}.get(tuple(types), torch.bfloat16)
     with contextlib.redirect_stderr(io.StringIO()), write_model_folder(target) as scratch:  # stderr: progress bars
         model = AutoModelForCausalLM.from_pretrained(
@@ -464,8 +461,6 @@ def _convert_gguf(file: Path, target: Path) -> None:
         model.generation_config.eos_token_id = list(dict.fromkeys([*ends, *read_end_of_turn_ids(file)])) or None
         model.save_pretrained(scratch)
         tokenizer.save_pretrained(scratch)
-        if profile := reader.get_field(GGUF_KEY):
-            (scratch / PROFILE_FILE).write_bytes(profile.parts[-1].tobytes())
 
 
 @contextmanager

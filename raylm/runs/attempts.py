@@ -11,13 +11,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.models.export.input_profile import InputProfile
 from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
@@ -59,8 +56,6 @@ class Attempt:
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
     datasets: Sequence[DatasetRecord] = ()
-    input_profile: InputProfile | None = None
-    """What nearly all training rows have in common. None if they are not chats, and for agents."""
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
     origin: str | None = None
@@ -76,8 +71,7 @@ class Attempt:
     def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
         """Returns the attempt of a line of attempts.jsonl."""
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
-        profile = msgspec.convert(line.get("input_profile"), InputProfile | None)
-        return cls(**{**line, "datasets": datasets, "input_profile": profile})
+        return cls(**{**line, "datasets": datasets})
 
     def load_config(self) -> TrainConfig:
         """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""

@@ -1,4 +1,4 @@
-"""Finds the system prompt with which a model was trained. Only its run has the text; an export has a digest."""
+"""Finds the system prompt with which a model was trained."""
 
 from contextlib import suppress
 from pathlib import Path

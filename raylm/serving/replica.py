@@ -11,7 +11,6 @@ import re
 from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,13 +31,10 @@ from raylm.engines.openai_app import (
     set_http_server,
 )
 from raylm.engines.precision import find_probe
-from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template, supports_auto_tool_choice
+from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
-from raylm.models.export.input_profile import PROFILE_FILE
-from raylm.models.folder import fetch_model_files, resolve_model_folder
-from raylm.serving.drift.monitor import DriftMonitor
-from raylm.serving.drift.reports import DRIFT_ROUTE, find_replica_warnings_file
+from raylm.models.folder import resolve_model_folder
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_base_models, serve_adapters
@@ -101,13 +97,6 @@ class Replica:
             args.tool_call_parser, args.engine, tokenizer_folder
         )
         self._server_args = build_server_args(args, folder, tokenizer_folder)
-        self._drift = DriftMonitor(
-            get_served_name(args),
-            partial(read_chat_template, args.engine, tokenizer_folder),
-            self._server_args.default_chat_template_kwargs,
-            find_replica_warnings_file(),
-        )
-        self._drift.load_profile(Path(fetch_model_files([PROFILE_FILE], folder, args.engine.get("revision"))))
         try:
             self._engine = await self._exit_stack.enter_async_context(open_engine(self._server_args))
             export_engine_metrics(self._engine)
@@ -125,21 +114,11 @@ class Replica:
         await check_base_models(self._engine_check, self._args, self._adapters)
         models = get_serving_models(app)
         load_adapter = await serve_adapters(
-            models,
-            self._engine,
-            self._args,
-            self._exit_stack,
-            self._engine_check,
-            self._adapters,
-            self._drift.load_profile,
+            models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
         add_request_validation(
-            app,
-            supports_auto_tool_choice=self._supports_auto_tool_choice,
-            load_adapter=load_adapter,
-            watch_chat=self._drift.watch,
+            app, supports_auto_tool_choice=self._supports_auto_tool_choice, load_adapter=load_adapter
         )
-        app.add_api_route(DRIFT_ROUTE, self._drift.list_counts)
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)

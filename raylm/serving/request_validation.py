@@ -11,7 +11,6 @@ from pydantic import JsonValue
 
 from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 from raylm.serving.middleware.asgi import get_route
 
 if TYPE_CHECKING:
@@ -22,7 +21,6 @@ MAX_ENTRIES = 2048
 
 Without a limit, one small request could occupy the engine for hours.
 """
-_CHAT_ROUTE = "/v1/chat/completions"
 _GENERATING_ROUTES = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
 _LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
 _MAX_ITEMS = 1_000_000
@@ -42,13 +40,11 @@ def add_request_validation(
     *,
     supports_auto_tool_choice: bool,
     load_adapter: Callable[[JsonValue], Awaitable[None]] | None = None,
-    watch_chat: Callable[[Mapping[str, Any]], None] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
     supports_auto_tool_choice: False if only forced tool calls work.
     load_adapter: called with the `model` of each request.
-    watch_chat: called with the body of each chat completion that has passed the checks (see IGNORE_DRIFT_HEADER).
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
@@ -63,8 +59,6 @@ def add_request_validation(
         body.pop("request_id", None)
         if load_adapter is not None:
             await load_adapter(body.get("model"))
-        if watch_chat is not None and route == _CHAT_ROUTE and raw_request.headers.get(IGNORE_DRIFT_HEADER) != "1":
-            watch_chat(body)
 
     add_json_body_hook(app, validate)
 

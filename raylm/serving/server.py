@@ -4,16 +4,14 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ServingError
-from raylm.runs.metrics import JsonlTail
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
 from raylm.serving.checks import check_port
-from raylm.serving.drift.reports import find_warnings_file
 from raylm.serving.example_request import make_curl_command
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
 from raylm.serving.plan import ServePlan, plan_server
@@ -66,15 +64,9 @@ class Endpoint(ReadableResult):
     """Name of the Serve application."""
 
     def wait(self) -> None:
-        """Blocks until interrupted. Raises ServingError if the application is deleted or fails permanently.
-
-        Meanwhile, logs the first request of each kind that differs from the training (docs/drift.md).
-        """
-        warnings = JsonlTail(find_warnings_file(self.app_name), from_start=True)
+        """Blocks until interrupted. Raises ServingError if the application is deleted or fails permanently."""
         while True:
             time.sleep(_POLL_S)
-            for line in warnings.read():
-                logger.warning("%s", line["warning"])
             application = find_application(self.app_name)
             # After an upgrade that failed, the previous replicas still respond.
             has_failed = application and application.status == "DEPLOY_FAILED" and not is_ready(self.url)
@@ -126,8 +118,6 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
                 begin_phase(describe_loading(plan))
                 owner = claim_application(config.app_name)
                 cleanup.enter_context(_delete_at_exit(config.app_name, children, lambda: _is_replaced(plan, owner)))
-                with suppress(OSError):  # the warnings of an earlier server, if there was one
-                    find_warnings_file(config.app_name).unlink()
                 submit_application(build_application(plan), config)
             url = proxy.make_url(config.route_prefix)
             wait_for_application(plan, url)

@@ -14,7 +14,6 @@ from openai.types import Model
 
 from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
-from raylm.models.export.input_profile import IGNORE_DRIFT_HEADER
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
 from raylm.runs.run_dir import RunDir
@@ -176,8 +175,7 @@ def _fetch_token_ids(client: openai.OpenAI, name: str, prompt: str | list[dict[s
     try:
         if isinstance(prompt, str):
             return getattr(client.completions.create(prompt=prompt, **options).choices[0], "prompt_token_ids", None)
-        headers = {IGNORE_DRIFT_HEADER: "1"}  # these messages differ from the training on purpose
-        response = client.chat.completions.create(messages=prompt, extra_headers=headers, **options)
+        response = client.chat.completions.create(messages=prompt, **options)
         return getattr(response, "prompt_token_ids", None)
     except openai.BadRequestError:
         return []

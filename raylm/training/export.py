@@ -193,8 +193,7 @@ def export(
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
     probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
-    profile = meta.attempts[-1].input_profile if meta.attempts else None
-    trained = replace(trained, probe=probe, input_profile=profile)
+    trained = replace(trained, probe=probe)
     if is_quantized:
         kept_fraction = _export_adapter(config, run, model, meta, tokenizer, trained, base)
         return ExportResult(meta.step, None, str(run.adapter), None, kept_fraction)
@@ -240,8 +239,6 @@ def _export_adapter(
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
         kept_fraction = read_back_adapter(trained.probe, base, scratch, str(run.adapter))
-        if trained.input_profile:
-            trained.input_profile.write(scratch)
     write_model_card(config, run, run.adapter, meta)
     return kept_fraction
 

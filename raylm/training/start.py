@@ -16,13 +16,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from raylm.config.data import DataConfig
-from raylm.config.rollout import RolloutConfig
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
 from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
-from raylm.models.export.input_profile import InputProfile
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
 from raylm.runs.checkpoints.layout import WINDOWS
@@ -175,7 +173,6 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         time=round(time.time(), 3),
         fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
         datasets=tuple(_describe_datasets(data.prepared)),
-        input_profile=_build_input_profile(config.rollout, data.prepared),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
 
@@ -184,12 +181,6 @@ def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
     for index, source in enumerate(prepared.report.sources):
         num_rows = source.used if prepared.is_fully_read else None
         yield DatasetRecord(source.path, num_rows, prepared.dataset.digest_source(index)[:16])
-
-
-def _build_input_profile(rollout: RolloutConfig | None, prepared: PreparedData) -> InputProfile | None:
-    if rollout and rollout.is_multi_turn:  # an agent or environment adds its own tools and messages to the rows
-        return None
-    return prepared.report.inputs.build_profile(prepared.report.used, is_sample=not prepared.is_fully_read)
 
 
 def _make_job(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PlannedData, attempt: Attempt) -> WorkerJob:

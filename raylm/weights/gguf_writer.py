@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
-from raylm.models.export.input_profile import GGUF_KEY, read_input_profile
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.folder import has_score_head, read_json
@@ -136,8 +135,6 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
     with closing(gguf.GGUFWriter(file, architecture.name)) as writer, ExitStack() as files:
         tensors = _list_tensors(folder, config, architecture, gguf_type, files)
         writer.add_name(folder.parent.name if folder.name == "export" else folder.name)
-        if profile := read_input_profile(folder):
-            writer.add_string(GGUF_KEY, profile.to_json())
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         file_type = "ALL_F32" if gguf_type == "f32" else f"MOSTLY_{gguf_type.upper()}"
         writer.add_file_type(gguf.LlamaFileType[file_type])

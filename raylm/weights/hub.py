@@ -3,7 +3,6 @@
 import logging
 
 from raylm.errors import ModelError, first_line
-from raylm.models.export.input_profile import PROFILE_FILE
 from raylm.models.export.probe import PROBE_FILE
 from raylm.models.folder import list_code_files, list_model_files
 from raylm.weights.source import resolve_source_folder
@@ -28,7 +27,7 @@ def upload_model(model: str, repository: str) -> str:
             folder_path=folder,
             repo_id=url.repo_id,
             allow_patterns=[path.name for path in (*list_model_files(folder), *list_code_files(folder))],
-            delete_patterns=["*.safetensors", "*.safetensors.index.json", PROBE_FILE, PROFILE_FILE],  # of another model
+            delete_patterns=["*.safetensors", "*.safetensors.index.json", PROBE_FILE],  # of another model
             commit_message="Model trained with raylm",
         )
     except Exception as error:  # the errors of the hub and of its HTTP client have no common class

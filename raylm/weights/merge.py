@@ -12,7 +12,6 @@ from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
 from raylm.models.export.comparison import compare_with_files, compute_rms_distance
-from raylm.models.export.input_profile import read_input_profile
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
 from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
@@ -88,9 +87,8 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     model = merge_and_verify(peft_model, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
     base_weights = load_memory_mapped(base_config, output.parent, scores=is_reward_model).state_dict()
-    weights = partial(iterate_unique_tensors, model)
     written = export_and_read_back(
-        TrainedModel(model, weights, base_weights, probe, max(peaks), input_profile=read_input_profile(adapter)),
+        TrainedModel(model, partial(iterate_unique_tensors, model), base_weights, probe, max(peaks)),
         tokenizer,
         output,
         dtype=resolve_export_dtype(dtype, base_config, scores=is_reward_model),

@@ -17,9 +17,7 @@ from raylm.cli import main
 from raylm.cli.chat import chat_in_terminal
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
-from raylm.data.templates.traits import digest_text
 from raylm.errors import ServingError
-from raylm.models.export.input_profile import InputProfile
 from raylm.serving.client import connect_to_server
 from tests.tiny import CHATML
 
@@ -132,7 +130,7 @@ def test_a_chat_has_the_system_prompt_of_its_run_unless_another_is_given(
         return [message["content"] for message in ASKED.pop()["messages"][:-1]], capsys.readouterr().err
 
     run = tmp_path / "sweep/trial"
-    InputProfile(1, system=digest_text("42")).write(shutil.copytree(tiny_model_dir, run / "export"))
+    shutil.copytree(tiny_model_dir, run / "export")
     (run / "config.yaml").write_text("data: {system: '42'}")
     (run.parent / "best").symlink_to(run)
     copy = shutil.copytree(run / "export", run / "copy")
@@ -143,7 +141,7 @@ def test_a_chat_has_the_system_prompt_of_its_run_unless_another_is_given(
         assert chat(tiny_model_dir, "--adapter", str(run / "adapter")) == expected
         assert chat(run, "--system", "Be brief.") == (["Be brief."], "")
         assert chat(run, "--system", "") == chat(tiny_model_dir) == ([], "")
-        assert chat(copy) == ([], f"{copy} was trained with a system prompt. Pass its text with --system.\n")
+        assert chat(copy) == ([], "")
         (run / ".raylm-run").touch()
         assert chat(copy) == expected
 

@@ -49,8 +49,7 @@ def script() -> Iterator[Script]:
 
         def do_POST(self) -> None:
             text = self.rfile.read(int(self.headers["Content-Length"])).decode()
-            headers = {"key": self.headers["Authorization"], "ignore_drift": self.headers["X-Raylm-Ignore-Drift"]}
-            script.requests.append({**json.loads(text), "path": self.path, **headers})
+            script.requests.append({**json.loads(text), "path": self.path, "key": self.headers["Authorization"]})
             self._send(*script.reply(text))
 
         def _send(self, status: int, body: Any) -> None:
@@ -140,7 +139,6 @@ def test_settings_reach_the_server(script: Script, tmp_path: Path) -> None:
     }
     raylm.evaluate(sums(script, tmp_path) | settings)
     expected = {"chat_template_kwargs": {"enable_thinking": False}, "top_k": 1, "a": 2}
-    expected["ignore_drift"] = "1"
     assert all(request.items() >= expected.items() for request in script.requests)
 
 

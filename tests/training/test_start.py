@@ -14,10 +14,9 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.data.templates.traits import digest_text
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -326,31 +325,3 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     with start_run(resolved) as started:
         assert started.data.prepared.report.used == 16
     assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
-
-
-def write_chats(count: int) -> dict[str, str]:
-    """Returns the setting that trains on them."""
-    rows = [{"prompt": f"hello {number}", "response": "yes"} for number in range(count)]
-    Path("chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    return {"data.train": "chats.jsonl"}
-
-
-def test_a_checkpoint_has_the_input_profile_of_chats_and_prompts(start: Start) -> None:
-    assert start({"data.system": "Be brief."}).attempts[-1].input_profile is None  # these rows get no template
-    for name, settings in (("sft", {}), ("grpo", GRPO)):
-        job = start(settings, write_chats(8), {"data.system": "Be brief.", "run.dir": name})
-        profile = read_meta(save(job, 1)).attempts[-1].input_profile
-        assert profile is not None
-        assert (profile.system, profile.num_rows, profile.is_sample) == (digest_text("Be brief."), 8, False)
-        assert read_attempts(job.run.path)[-1].input_profile == profile
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("length", "is_sample"), [({"training.max_steps": 2}, True), ({}, False)])
-def test_the_input_profile_says_if_it_is_of_the_first_window(
-    start: Start, length: dict[str, int], is_sample: bool
-) -> None:
-    windows = {**write_chats(16), "data.piece_bytes": 256, "data.window_bytes": 256}
-    profile = start(windows, length, {"training.global_batch_size": 1}).attempts[-1].input_profile
-    assert profile is not None
-    assert (profile.is_sample, profile.num_rows < 16) == (is_sample, is_sample)

@@ -15,14 +15,6 @@ from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.data.templates.traits import (
-    ChatTraits,
-    TemplateDefaults,
-    digest_text,
-    digest_tools,
-    find_defaults,
-)
-from raylm.models.export.input_profile import ON
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -93,33 +85,6 @@ class ChatTemplate:
             return frozenset()
         sources = [self._tokenizer.get_chat_template(tools=tools) for tools in (None, [""])]
         return frozenset().union(*map(list_variables, sources)).difference(self._tokenizer.special_tokens_map)
-
-    def find_traits(self, conversation: Mapping[str, Any]) -> ChatTraits:
-        """Returns the traits of a conversation or prompt that this template has rendered."""
-        defaults = self._defaults_with_tools if conversation.get("tools") else self._defaults
-        messages = conversation["messages"]
-        system = digest_text(messages[0]["content"]) if messages[0]["role"] == "system" else defaults.system
-        tools = digest_tools(conversation.get("tools")) if defaults.shows_tools else None
-        variables = defaults.digest_variables(conversation.get("chat_template_kwargs") or {})
-        for name in defaults.idle_variables:
-            # A turn that may think and does not is trained with an empty block, like one that must not think.
-            if variables.get(name) == ON and self._lacks_thinking(messages[-1]):
-                del variables[name]
-        return ChatTraits(system, system == defaults.system, tools, variables)
-
-    @cached_property
-    def _defaults(self) -> TemplateDefaults:
-        return find_defaults(self.to_jinja())
-
-    @cached_property
-    def _defaults_with_tools(self) -> TemplateDefaults:
-        """A tokenizer can have another template for conversations with tools."""
-        return find_defaults(self._format_options() + self._tokenizer.get_chat_template(self._source, [""]))
-
-    def _lacks_thinking(self, message: Mapping[str, Any]) -> bool:
-        if message["role"] != "assistant" or message.get("reasoning"):
-            return False
-        return not split_reasoning(message["content"], self.reasoning_markers).reasoning
 
     @cached_property
     def reasoning_markers(self) -> tuple[ReasoningMarkers, ...]:

@@ -13,7 +13,6 @@ from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
-from raylm.data.templates.traits import ChatTraits
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.row_renderer import detect_added_bos
 
@@ -60,10 +59,6 @@ class PromptEncoder:
             raise RowProblem("is a conversation, but template=none is for plain text.", "Set template.")
         escaped, replaced = self._escaper.replace_tokens(dict(conversation))
         return self._encode(self._template.render_prompt(escaped), replaced)
-
-    def find_traits(self, conversation: Mapping[str, Any]) -> ChatTraits | None:
-        """Returns the traits of a conversation that was encoded, or None without a template."""
-        return self._template.find_traits(conversation) if self._template else None
 
     def is_rendered(self, text: str) -> bool:
         """Returns whether a text is a prompt to which the template was already applied."""

@@ -20,8 +20,6 @@ from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.resolve import AUTO, PLAIN, find_reasoning_markers, load_chat_template
-from raylm.data.templates.traits import ChatTraits
-from raylm.data.tokenization.input_counts import build_trait_columns
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
 from raylm.data.tokenization.source import TokenizerSource
@@ -82,8 +80,7 @@ class PromptReader:
         try:
             if raw["text"] is None:
                 raise RowProblem(problem)
-            ids, reward_arguments, traits = self._encode_prompt(raw["text"], raw["format"], file)
-            columns |= build_trait_columns(traits, len(ids))
+            ids, reward_arguments = self._encode_prompt(raw["text"], raw["format"], file)
             columns |= self._find_unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             row_problem = as_row_problem(error)
@@ -115,8 +112,8 @@ class PromptReader:
             "content_columns": content if self._files[file].is_guessed(row_format) else [],
         }
 
-    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str, ChatTraits | None]:
-        """Returns the token ids of a row's prompt, the arguments of reward functions as JSON text, and its traits."""
+    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str]:
+        """Returns the token ids of a row's prompt, and the arguments of reward functions as JSON text."""
         parser = self._parsers[file]
         row = parser.load(text)
         prompt = parser.build_prompt(row, row_format)
@@ -124,12 +121,11 @@ class PromptReader:
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
         if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
             raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
-        conversation = {"messages": messages, **options}
-        ids = self._encoders[file].encode_conversation(conversation)
+        ids = self._encoders[file].encode_conversation({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
-        return ids, serialize_reward_arguments(row, messages, options), self._encoders[file].find_traits(conversation)
+        return ids, serialize_reward_arguments(row, messages, options)
 
 
 def serialize_reward_arguments(

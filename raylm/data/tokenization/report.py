@@ -24,7 +24,6 @@ from raylm.data.schema import BLANK
 from raylm.data.sources.advice import ContentCounter, UnusedContent
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.tokenization.input_counts import InputCounts, count_inputs
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
@@ -77,7 +76,6 @@ class DataReport:
     omitted: parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
     kinds: used sequences by kind (ROW_KINDS).
     unused_content: the columns of each file that its detected format does not use.
-    inputs: system prompts, tools, template variables and prompt lengths of the used rows. Not part of a summary.
     """
 
     used: int
@@ -91,7 +89,6 @@ class DataReport:
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
     unused_content: tuple[UnusedContent, ...] = ()
-    inputs: InputCounts = field(default_factory=InputCounts)
 
     @property
     def rows(self) -> int:
@@ -127,7 +124,6 @@ class DataReport:
             sources=tuple(sources),
             omitted=_add_counts(self.omitted, other.omitted),
             kinds=_add_counts(self.kinds, other.kinds),
-            inputs=self.inputs.add(other.inputs),
         )
 
     def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float) -> None:
@@ -262,7 +258,6 @@ def make_table(
     num_unused = Counter(files[row["file"]].source for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
-    row_weights = table.weights.by_source[table.weights.sources[is_new_row]]
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
@@ -277,7 +272,6 @@ def make_table(
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
         unused_content=_find_unused_content(pa.concat_tables(whole_blocks or [rows]), files, prompts),
-        inputs=count_inputs(rows, np.flatnonzero(is_used)[is_new_row], row_weights),
     )
     return table, report
 

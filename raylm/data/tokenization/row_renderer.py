@@ -17,7 +17,6 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import ControlTokenEscaper, list_control_tokens, restore_tokens
-from raylm.data.templates.traits import ChatTraits
 from raylm.data.tokenization.written_tokens import WrittenTokens
 
 if TYPE_CHECKING:
@@ -126,14 +125,6 @@ class RowRenderer:
         if not dropped and not end_tokens:
             dropped = _NO_END
         return Rendering(sequences, dropped)
-
-    def find_traits(self, rendered: RenderedRow, file: int) -> ChatTraits | None:
-        """Returns the traits of a row's first conversation, or None if the chat template was not applied to it."""
-        row = rendered.conversations.rows[0]
-        template = self._templates[file]
-        if template is None or row.kind not in ("conversation", "image_text") or self._split_rendered_prompt(row, file):
-            return None
-        return template.find_traits(row.fields)
 
     def _add_system_prompt(self, row: ParsedRow, file: int) -> ParsedRow:
         """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""

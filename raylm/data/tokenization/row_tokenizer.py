@@ -22,7 +22,6 @@ from raylm.data.sources.rows import parse_text
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.tokenization.encoder import Encoder, TokenSequence
-from raylm.data.tokenization.input_counts import TRAIT_FIELDS, build_trait_columns
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 
 if TYPE_CHECKING:
@@ -45,7 +44,6 @@ HEAD_SCHEMA = pa.schema(
         ("problem", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
         ("content_columns", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
-        *TRAIT_FIELDS,
     ]
 )
 """Columns of a tokenized sequence without its tokens.
@@ -59,7 +57,6 @@ reason: why the row is not used (malformed, too_long, no_loss, equal, empty, bla
 problem: the reason as a sentence.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
 content_columns: see ParsedRow. Set only for the first sequence of a row.
-TRAIT_FIELDS: set only for the first sequence of a used row.
 """
 
 TOKENS_SCHEMA = pa.schema(
@@ -142,9 +139,6 @@ class RowTokenizer:
             # A row can be malformed because its completion is in an unused column.
             if isinstance(parsed, ParsedRow) and not isinstance(problem, UnusedRow):
                 row_heads[0]["content_columns"] = parsed.content_columns or None
-            if isinstance(rendered, RenderedRow) and problem is None:
-                traits = self.renderer.find_traits(rendered, row["file"])
-                row_heads[0] |= build_trait_columns(traits, _count_prompt_tokens(tokenized))
             heads += row_heads
             sequences += tokenized.sequences
         return _build_table(heads, sequences)
@@ -376,21 +370,11 @@ def _compute_sequence_digest(tokens: TokenSequence, first_length: int, kind: str
 def _compute_prompt_digest(row: _TokenizedRow) -> int:
     """Returns a digest of the tokens before the last assistant turn of a row, or of all tokens of a text."""
     last = row.sequences[-1]
-    start = _find_last_turn(row)
+    # The position after the last change of the loss mask from False to True.
+    start = last.loss_mask[: row.first_length or None].tobytes().rfind(b"\0\1") + 1
     if start > 1:
         return compute_row_digest(last.input_ids[:start].tobytes(), last.images)
     return compute_row_digest(np.concatenate([tokens.input_ids for tokens in row.sequences]).tobytes(), last.images)
-
-
-def _count_prompt_tokens(row: _TokenizedRow) -> int:
-    """Returns the number of tokens before the last assistant turn of a row. With `loss_on=all`, includes the turn."""
-    start = _find_last_turn(row)
-    return start if start > 1 else row.first_length or len(row.sequences[-1].input_ids)
-
-
-def _find_last_turn(row: _TokenizedRow) -> int:
-    """Returns the position in the last sequence after the last change of the loss mask from False to True."""
-    return row.sequences[-1].loss_mask[: row.first_length or None].tobytes().rfind(b"\0\1") + 1
 
 
 def _split_sequence(tokens: TokenSequence, limit: int) -> list[TokenSequence]:

@@ -23,7 +23,6 @@ from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import use_low_rank_products
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
-from raylm.models.export.input_profile import InputProfile
 from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
@@ -59,7 +58,6 @@ class TrainedModel:
     base: the weights of the base model, by name.
     probe: has the log-probabilities of the trainer and of the base model.
     peak: largest magnitude of an activation on the probe.
-    input_profile: is written with the model.
     """
 
     model: "PreTrainedModel"
@@ -68,7 +66,6 @@ class TrainedModel:
     probe: Probe
     peak: float
     trust_remote_code: bool = False
-    input_profile: InputProfile | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +112,6 @@ def export_and_read_back(
             if name != "fp32":
                 fractions[name] = probe.kept_ratio
         replace(probe, dtype_ratios=fractions).write(scratch)
-        if trained.input_profile:
-            trained.input_profile.write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
     if name != requested:
         message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."

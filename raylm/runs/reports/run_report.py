@@ -19,9 +19,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
-from raylm.models.export.input_profile import InputProfile
 from raylm.pages.render import render, write_report
-from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
 from raylm.runs.metrics import JsonlTail, read_events, read_metrics
@@ -105,7 +103,6 @@ def render_run_details(run_dir: Path, *, linked_name: str = "") -> str:
         samples=_read_completions(run) if run.completions.is_file() else _read_rollouts(run),
         **outliers,
         data={name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()},
-        input_profile=_find_input_profile(run_dir),
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_tabulate_checkpoints(run),
         hosts=read_hosts(run_dir),
@@ -134,11 +131,6 @@ def _load_settings(run_dir: Path) -> TrainConfig | None:
     with suppress(ConfigError):
         return load_config(TrainConfig, run_dir / CONFIG_FILE)
     return None
-
-
-def _find_input_profile(run_dir: Path) -> InputProfile | None:
-    attempts = read_attempts(run_dir)
-    return attempts[-1].input_profile if attempts else None
 
 
 def _tabulate_checkpoints(run: RunDir) -> list[dict[str, Any]]:

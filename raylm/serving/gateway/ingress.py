@@ -11,7 +11,6 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qs
 
@@ -23,7 +22,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from raylm.serving.drift.reports import DRIFT_ROUTE, DriftCount, DriftListing, sum_counts
 from raylm.serving.gateway.forward import ForwardedRequest, forward_response, make_forwarded_request
 from raylm.serving.middleware.access_log import open_replica_access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
@@ -145,7 +143,6 @@ class GatewayApp:
         routes = [
             Route("/health", self._get_health),
             Route("/v1/models", self._list_models),
-            Route(DRIFT_ROUTE, self._list_drift),
             Route("/{path:path}", self),
         ]
         return Starlette(routes=routes)
@@ -193,19 +190,6 @@ class GatewayApp:
         )
         return JSONResponse({"object": "list", "data": [card for cards in cards_by_engine for card in cards]})
 
-    async def _list_drift(self, request: Request) -> Response:
-        """Lists the sums of the counts of all running replicas. Responds with 503 if one of them does not respond."""
-        from ray.exceptions import RayError
-        from ray.serve.exceptions import RayServeException
-
-        forwarded = make_forwarded_request(request.scope, b"")
-        try:
-            counts = await asyncio.gather(*(_fetch_drift_counts(engine, forwarded) for engine in self._engines))
-        except (ValueError, TimeoutError, RayError, RayServeException):
-            body = make_error_body("A replica does not report its counts. Try again.", "ServiceUnavailable", 503)
-            return Response(body, 503, media_type="application/json")
-        return JSONResponse(sum_counts(chain.from_iterable(counts)).model_dump())
-
 
 async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) -> list[JsonValue]:
     """Returns the models that an engine lists. For a model without replicas, returns its names and starts none."""
@@ -219,17 +203,6 @@ async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) ->
     except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
         # From `owned_by`, `raylm evaluate` knows that it can send vLLM's own parameters.
         return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
-
-
-async def _fetch_drift_counts(engine: RoutedEngine, request: ForwardedRequest) -> list[DriftCount]:
-    """Returns the counts of all replicas of a model. Starts none if it has none."""
-    from ray.serve.exceptions import DeploymentUnavailableError
-
-    try:
-        bodies = await engine.handle.broadcast("fetch_body", request).results_async(timeout_s=_LIST_TIMEOUT_S)
-    except DeploymentUnavailableError:
-        return []
-    return [count for body in bodies for count in DriftListing.model_validate_json(body).data]
 
 
 async def _forward(engine: RoutedEngine, scope: Scope, body: bytes, send: Send) -> None:

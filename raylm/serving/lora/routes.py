@@ -27,7 +27,7 @@ from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 
 if TYPE_CHECKING:
-    from raylm.engines.vllm_types import AsyncLLM, LoRARequest, OpenAIServingModels
+    from raylm.engines.vllm_types import AsyncLLM, OpenAIServingModels
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -61,14 +61,12 @@ async def serve_adapters(
     exit_stack: AsyncExitStack,
     engine_check: EngineCheck,
     planned: Mapping[str, str],
-    on_load: Callable[[Path, str], None] = lambda folder, name: None,
 ) -> Callable[[JsonValue], Awaitable[None]] | None:
     """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
 
     A single `adapter` is loaded immediately. Raises ServingError if that fails, unless another export has replaced it.
 
     planned: see `check_base_models`.
-    on_load: called with the folder and the name of each version of an adapter that has passed its check.
     """
     store = open_adapter_store(args)
     if store is None:
@@ -76,12 +74,7 @@ async def serve_adapters(
     folder = exit_stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-adapters-", ignore_cleanup_errors=True))
     linear = await asyncio.to_thread(read_linear_shapes, resolve_model_folder(args.model))
     max_rank = args.max_lora_rank or DEFAULT_RANK
-
-    async def accept(name: str, lora_request: "LoRARequest") -> None:
-        await engine_check.check_adapter(name, lora_request)
-        on_load(Path(lora_request.lora_path), name)
-
-    pool = AdapterPool(store, engine, Path(folder), linear=linear, max_rank=max_rank, verify=accept)
+    pool = AdapterPool(store, engine, Path(folder), linear=linear, max_rank=max_rank, verify=engine_check.check_adapter)
     if args.adapter is not None:
         [name] = store.list_names()
         try:

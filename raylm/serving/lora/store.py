@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.errors import DataError, ModelError, ServingError
-from raylm.models.export.input_profile import PROFILE_FILE
 from raylm.models.export.probe import PROBE_FILE, Probe, parse_probe
 from raylm.models.lora.files import (
     CONFIG_FILE,
@@ -143,8 +142,6 @@ class AdapterStore:
             copy_file(file)
         with suppress(FileNotFoundError):
             copy_file(PROBE_FILE)
-        with suppress(OSError, ModelError):  # an adapter is also served if its profile cannot be read
-            copy_file(PROFILE_FILE)
 
     @property
     def _filesystem(self) -> "FileSystem":

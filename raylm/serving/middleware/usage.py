@@ -7,7 +7,6 @@ processed tokens, whether the response is streamed, complete or aborted.
 import asyncio
 import hashlib
 import json
-from collections.abc import Callable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,6 @@ class RequestUsage:
         """Name of the API key; None if the server has no keys."""
         self.is_cancelled = False
         self.first_report: asyncio.Future[None] | None = None
-        self.on_first_request: Callable[[str, RequestState], None] | None = None
         self._send = send
         self._base_name = base_name
         self._reported_prompt_tokens = 0
@@ -57,12 +55,6 @@ class RequestUsage:
 _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", default=None)
 
 
-def call_at_first_engine_request(function: Callable[[str, "RequestState"], None]) -> None:
-    """Calls a function when the current HTTP request reaches the engine, with `RequestUsage.model` and its state."""
-    if usage := _CURRENT.get():
-        usage.on_first_request = function
-
-
 def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
     """Records from now on which HTTP request has created each engine request.
 
@@ -86,8 +78,6 @@ def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = Fals
         usage.states.append(state)
         if len(usage.states) == 1:  # counts the prompt even if the client disconnects before the response
             usage.first_report = asyncio.ensure_future(usage.report())
-            if usage.on_first_request:
-                usage.on_first_request(usage.model, state)
 
     add_request_hooks(engine, before=prepare, after=record)
 

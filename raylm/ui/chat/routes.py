@@ -10,7 +10,7 @@ from raylm.config.ui import UiConfig
 from raylm.ui.chat.catalog import fetch_catalog
 from raylm.ui.chat.request import parse_body
 from raylm.ui.chat.server import ForwardedResponse, create_servers
-from raylm.ui.chat.view import fetch_drift, render_chat
+from raylm.ui.chat.view import render_chat
 
 
 def create_router(config: UiConfig) -> APIRouter:
@@ -21,9 +21,8 @@ def create_router(config: UiConfig) -> APIRouter:
 
     @router.get("/views/chat", include_in_schema=False)
     async def show_chat(model: str | None = None, second: str | None = None, run: str | None = None) -> HTMLResponse:
-        catalog, drift = await asyncio.gather(fetch_catalog(servers, folder), fetch_drift(servers))
-        page = await asyncio.to_thread(render_chat, catalog, drift, model=model, second=second, run_name=run)
-        return HTMLResponse(page)
+        catalog = await fetch_catalog(servers, folder)
+        return HTMLResponse(await asyncio.to_thread(render_chat, catalog, model=model, second=second, run_name=run))
 
     @router.get("/v1/models")
     async def list_models() -> JSONResponse:

@@ -18,7 +18,6 @@ from starlette.responses import Response
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError, first_line
-from raylm.serving.drift.reports import DriftCount, DriftListing
 from raylm.serving.middleware.api_keys import read_api_key
 from raylm.serving.middleware.asgi import Receive, Scope, Send, make_error_body, run_while_connected, send_json
 from raylm.utils.urls import LOOPBACK
@@ -85,14 +84,6 @@ class ChatServer:
             raise ServingError(self.url, problem, "Check the route prefix in the URL.") from None
         self.known_names = frozenset(model.id for model in models)
         return models
-
-    async def list_drift(self) -> list[DriftCount]:
-        """Returns the counts of requests that differ from the training. Empty if the server does not report them."""
-        try:
-            async with self._request("GET", "drift", _LIST_TIMEOUT) as response:
-                return DriftListing.model_validate_json(await response.aread()).data
-        except (ServingError, ValidationError):
-            return []
 
     async def forward_chat(self, send: Send, body: str) -> None:
         """Sends a chat request and relays its response. A failure becomes status 502, or a stream's last event."""

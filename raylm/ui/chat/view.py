@@ -1,16 +1,11 @@
 """The view `#/chat`: the chat of raylm/pages with the models of all servers, or the commands that start a server."""
 
-import asyncio
-from collections.abc import Mapping, Sequence
-
 from pydantic import BaseModel
 
 from raylm.errors import RaylmError
 from raylm.pages.render import render
-from raylm.serving.drift.reports import DriftCount
 from raylm.ui.chat.catalog import ChatModel, ModelCatalog
 from raylm.ui.chat.runs import make_commands, read_chat_run
-from raylm.ui.chat.server import ChatServer
 from raylm.ui.folder import NotFoundError
 
 _TEMPLATE = "ui/chat/view.html.jinja"
@@ -35,21 +30,8 @@ class ChatChoices(BaseModel):
     is_comparing: bool
 
 
-async def fetch_drift(servers: Sequence[ChatServer]) -> dict[str, list[DriftCount]]:
-    """Returns the counts of requests that differ from the training, by the address of each server that has some."""
-    listings = await asyncio.gather(*(server.list_drift() for server in servers))
-    return {server.address: counts for server, counts in zip(servers, listings, strict=True) if counts}
-
-
-def render_chat(
-    catalog: ModelCatalog,
-    drift: Mapping[str, list[DriftCount]],
-    *,
-    model: str | None,
-    second: str | None,
-    run_name: str | None,
-) -> str:
-    """Returns the HTML of the view. drift: from `fetch_drift`. Raises NotFoundError for an unknown run.
+def render_chat(catalog: ModelCatalog, *, model: str | None, second: str | None, run_name: str | None) -> str:
+    """Returns the HTML of the view. Raises NotFoundError for an unknown run.
 
     A model that is not served is never replaced by another one, because the user might not notice.
     """
@@ -83,7 +65,7 @@ def render_chat(
         second_models=list(second_models.values()),
         is_comparing=bool(second),
     )
-    return render(_TEMPLATE, catalog=catalog, choices=choices, drift=drift)
+    return render(_TEMPLATE, catalog=catalog, choices=choices)
 
 
 def _list_choices(catalog: ModelCatalog, chosen: list[ChatModel | None]) -> list[ModelChoice]:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from ray.exceptions import RayActorError
-from ray.serve.exceptions import DeploymentUnavailableError
 
 from raylm.config.serving import LimitsConfig
 from raylm.serving.gateway import ingress as gateway_module
@@ -158,22 +157,6 @@ def test_requests_whose_body_names_no_model(method: str, path: str, query: bytes
     visit = ask(app, path, query=query, method=method)
     assert visit.status == status
     assert answer in visit.body
-
-
-def test_drift_is_the_sum_of_all_replicas_or_an_error() -> None:
-    count = {"model": "a", "reason": "thinking", "count": 2, "message": "a was trained"}
-
-    class TwoReplicas(Handle):
-        async def results_async(self, **_: Any) -> list[bytes]:
-            return [json.dumps({"data": [count]}).encode()] * 2
-
-    class Unavailable(Handle):
-        async def results_async(self, **_: Any) -> list[bytes]:
-            raise DeploymentUnavailableError("engine-b")
-
-    app = gateway(("a", TwoReplicas(None)), ("b", Unavailable(None)))
-    assert json.loads(ask(app, "/v1/drift", method="GET").body) == {"data": [{**count, "count": 4}]}
-    assert ask(gateway(("a", TwoReplicas(None)), ("b", named("b"))), "/v1/drift", method="GET").status == 503
 
 
 @pytest.mark.parametrize(("losses", "begins", "status"), [(1, False, 200), (2, False, 503), (1, True, None)])

@@ -7,7 +7,6 @@ import io
 import json
 import shutil
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -18,9 +17,7 @@ import httpx
 import pytest
 
 from raylm.cli.chat import chat_in_terminal
-from raylm.data.templates.traits import digest_text
 from raylm.errors import ServingError
-from raylm.models.export.input_profile import PROFILE_FILE, InputProfile
 from raylm.weights.merge import run_merge
 from tests.serving.admission_support import logged
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
@@ -114,47 +111,6 @@ def stream(server: Running, body: dict[str, Any]) -> Iterator[Any]:
 
 def agree(found: Answer, wanted: Answer) -> bool:
     return found[0] == wanted[0] and found[1] == pytest.approx(wanted[1], abs=2e-3)
-
-
-def test_chats_are_compared_with_the_training_of_the_current_version(
-    server: Running, root: Path, made: Path, tmp_path: Path
-) -> None:
-    """The adapter is added and replaced while the server runs. Its last version has a damaged profile."""
-    versions = make_root(tmp_path, made, "one", "one-v2", "one-v3")
-    InputProfile(10, system=digest_text("Be polite.")).write(versions / "one")
-    InputProfile(10, system=digest_text("Be brief.")).write(versions / "one-v2")
-    (versions / "one-v3" / PROFILE_FILE).write_text("{")
-
-    def chat(*systems: str, model: str = "polite") -> int:
-        messages = [*({"role": "system", "content": text} for text in systems), {"role": "user", "content": "hello"}]
-        body = {"model": model, "messages": messages, "max_tokens": 1}
-        return server.get("/v1/chat/completions", "POST", json=body).status_code
-
-    def count(*systems: str, model: str = "polite") -> dict[str, int]:
-        """Returns what a chat adds to the counts."""
-        before = read_counts()
-        assert chat(*systems, model=model) == 200
-        return read_counts() - before
-
-    def read_counts() -> Counter[str]:
-        counts = server.get("/v1/drift").json()["data"]
-        return Counter({f"{entry['model']} {entry['reason']}": entry["count"] for entry in counts})
-
-    shutil.copytree(versions / "one", root / "polite")
-    try:
-        wait_until(lambda: chat("Be polite.") == 200, "the adapter is served")
-        assert (read_counts(), count(model=BASE), count(model="two")) == ({}, {}, {})
-        assert count() == count() == {f"{BASE}:polite missing_system_prompt": 1}
-        assert server.log.read_text().count("polite was trained with a system prompt; this request has none") == 1
-        assert server.get("/v1/drift", key=None).status_code == 401
-        replace_adapter(root / "polite", versions / "one-v2")
-        wait_until(lambda: not count("Be brief."), "the second version is served")
-        assert count("Be polite.") == {f"{BASE}:polite other_system_prompt": 1}
-        replace_adapter(root / "polite", versions / "one-v3")
-        wait_until(lambda: not count(), "the third version is served")
-    finally:
-        shutil.rmtree(root / "polite")
-    wait_until(lambda: "polite" not in server.get("/v1/models").text, "other tests see only their adapters")
 
 
 def test_the_adapters_change_the_completions(expected: Callable[..., Answer]) -> None:

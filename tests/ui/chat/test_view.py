@@ -44,20 +44,6 @@ def test_a_run_is_chosen_with_its_system_prompt_and_its_base_model(
     assert read_choices(client, model="polite", second="large") == {**expected, "is_comparing": True}
 
 
-def test_requests_that_differ_from_the_training_are_shown(
-    client: TestClient, first: ScriptedServer, second: ScriptedServer
-) -> None:
-    """The first server is not one of raylm, and has no such route."""
-    first.responses["drift"] = JSONResponse({"detail": "Not Found"}, 404)
-    assert "differ from the training" not in client.get("/views/chat").text
-    count = {"model": "large", "reason": "missing_system_prompt", "count": 1234, "message": SYSTEM}
-    second.responses["drift"] = JSONResponse({"data": [count]})
-    page = client.get("/views/chat").text
-    assert re.findall(r"Requests to (\S+) that differ from the training", page) == [second.address]
-    assert "<td>large</td><td>missing_system_prompt</td><td>1,234</td>" in page
-    assert "<script>" not in page
-
-
 def test_a_model_that_is_not_served_is_not_replaced(client: TestClient, tmp_path: Path) -> None:
     run = write_run(tmp_path / "runs" / "sft", "org/small")
 
