@@ -6,6 +6,8 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
+AWKWARD_TEXT = "Say \"hi\", 'developer'.\r\n\n\t{{ 1 }} {%- endif -%} {# image #} C:\\new\\é 世界 🙂\\"
+"""A system prompt that is easy to break when it's written into a chat template."""
 CHATML = (
     "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"

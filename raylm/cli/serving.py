@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import sys
-import textwrap
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,6 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
 from raylm.errors import ConfigError, ModelError
 from raylm.utils.formatting import join_names
-
-_MAX_SHOWN_CHARACTERS = 200
 
 
 def add(commands: Commands) -> None:
@@ -50,7 +47,7 @@ def add(commands: Commands) -> None:
         "target", metavar="MODEL_OR_URL", help="hub id, folder, run directory, GGUF file, or http://… of a server"
     )
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
-    chat.add_argument("--system", help='system prompt; "" for none (default: data.system of the run)')
+    chat.add_argument("--system", help="system prompt (default: the one used in training, data.system)")
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
     chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of a response")
     chat.add_argument("--api-key-file", help="file with the API key of the server")
@@ -167,6 +164,7 @@ def _chat(options: Namespace) -> None:
     from raylm.config.serving import load_serve_config
     from raylm.engines.tool_parsers import lacks_chat_template
     from raylm.models.folder import resolve_model_folder
+    from raylm.models.template_defaults import read_default_system
     from raylm.serving.plan import split_models
 
     options.overrides = settings
@@ -174,21 +172,10 @@ def _chat(options: Namespace) -> None:
     args = split_models(config)[0]
     if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
-    if options.system is None:
-        chat_options["system"] = _choose_system_prompt(args.adapter or args.model)
+    if options.system is None and args.adapter:  # the server uses the base model's template
+        chat_options["system"] = read_default_system(args.adapter)
     with raylm.serve(config) as server:
         chat_in_terminal(server.url, model=server.adapter, **chat_options)
-
-
-def _choose_system_prompt(model: str) -> str | None:
-    """Returns the system prompt of the run of a model or adapter, and reports it."""
-    from raylm.runs.system_prompt import read_system_prompt
-
-    system = read_system_prompt(model)
-    if system:
-        shown = textwrap.shorten(system, _MAX_SHOWN_CHARACTERS, placeholder=" …")
-        print(f'Using the system prompt of the run (--system "" for none): {shown}', file=sys.stderr)
-    return system
 
 
 def _read_images(paths: list[str]) -> list[str]:

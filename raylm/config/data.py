@@ -158,8 +158,8 @@ class DataConfig(BaseConfig):
     """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
     They become defaults of the exported template, so servers use them too."""
     system: str | None = None
-    """System prompt for conversations that have none, in training and evaluation. The exported model does not add
-    it: send it with each request, as `raylm chat RUN` and `raylm generate system=` do."""
+    """System prompt for conversations that have none, in training and evaluation. It becomes the default of the
+    exported chat template, so the export contains this text. A request's own system prompt takes precedence."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
     """Date that a chat template writes if it shows the current date, such as 2026-12-24. Default: the day of the first
     start, which resumed runs and the trials of a sweep keep."""

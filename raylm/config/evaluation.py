@@ -113,7 +113,8 @@ class EvaluateConfig(ActorPlacementConfig):
     max_tokens: int = Field(default=256, ge=1)
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
-    """System prompt for conversations that have none, as `data.system`."""
+    """System prompt for conversations that have none. Default for `data`: the `data.system` exported with `model`,
+    which `against` also gets unless it has its own."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""

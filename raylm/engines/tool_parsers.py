@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.models.folder import fetch_model_files, read_json
+from raylm.models.template_defaults import remove_default_system
 
 FALLBACK_PARSER = "hermes"
 """Parser for templates that match no entry. It reads forced calls, because vLLM constrains these to the parser's
@@ -56,6 +57,7 @@ def detect_tool_parser(template: str, vocabulary: str) -> str | None:
 
     vocabulary: text that contains the tokenizer's special tokens, such as its tokenizer.json.
     """
+    template = remove_default_system(template)  # its text could contain any marks
     if "tools" not in template:
         return None
     for spec in TOOL_PARSERS:

@@ -66,6 +66,7 @@ from raylm.models.folder import (
     read_config_json,
     resolve_model_folder,
 )
+from raylm.models.template_defaults import read_default_system
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
 from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
@@ -170,7 +171,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
-    config = _add_default_data(config)
+    config = _share_system_prompt(_add_default_data(config))
     jobs = _read_jobs(config)
     check_server_settings(config, [job.task for job in jobs if job.task])
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
@@ -263,6 +264,16 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     }
     update = {key: value for key, value in run_settings.items() if key not in config.model_fields_set}
     return config.model_copy(update=update)
+
+
+def _share_system_prompt(config: EvaluateConfig) -> EvaluateConfig:
+    """Makes the model's exported system prompt explicit, so that `against` gets it too unless it has its own."""
+    if config.system or "system" in config.model_fields_set or not config.data:
+        return config
+    system = read_default_system(config.model)
+    if config.against and read_default_system(config.against) not in (None, system):
+        return config
+    return config.model_copy(update={"system": system}) if system else config
 
 
 def _read_jobs(config: EvaluateConfig) -> list[_Job]:

@@ -22,6 +22,7 @@ from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
 from raylm.models.folder import resolve_model_folder
+from raylm.models.template_defaults import find_default_system
 
 if TYPE_CHECKING:
     from raylm.engines.vllm_types import AsyncLLM, LoRARequest
@@ -151,17 +152,22 @@ class EngineCheck:
 
 def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str) -> str | None:
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
-    if not (args.verify and probe and probe.template):
+    if not (probe and (probe.template or probe.system)):
         return None
     served_template = read_chat_template(
         args.engine, find_tokenizer_folder(resolve_model_folder(args.model), args.engine)
     )
-    if digest_template(served_template) == probe.template:
-        return None
-    return (
-        f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
-        "Set engine.chat_template to the chat_template.jinja that the run has exported."
-    )
+    if args.verify and probe.template and digest_template(served_template) != probe.template:
+        return (
+            f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
+            "Set engine.chat_template to the chat_template.jinja that the run has exported."
+        )
+    if find_default_system(served_template) != probe.system:
+        return (
+            f"{where} was trained with a different system prompt (data.system) from the server's default. "
+            "Send it with each request, or set engine.chat_template to the run's exported chat_template.jinja."
+        )
+    return None
 
 
 def _find_changing_option(engine: Mapping[str, Any]) -> str | None:

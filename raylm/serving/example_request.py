@@ -8,7 +8,7 @@ from typing import Any
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.models.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.runs.system_prompt import read_system_prompt
+from raylm.models.template_defaults import read_default_system
 from raylm.serving.engine_args import is_pooling
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 
@@ -35,7 +35,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        if system_prompt := read_system_prompt(args.adapter or args.model):
+        if args.adapter and (system_prompt := read_default_system(args.adapter)):
             messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}

@@ -77,9 +77,9 @@ def prepare_export_tokenizer(
         trust_remote_code=model_config.trust_remote_code,
     )
     data = config.data
-    if data.template != AUTO or data.chat_template_kwargs:
+    if data.template != AUTO or data.chat_template_kwargs or (data.system and tokenizer.chat_template):
         template = load_chat_template(data.template, tokenizer, model_config.path, data.chat_template_kwargs)
-        tokenizer.chat_template = template.to_jinja()
+        tokenizer.chat_template = template.export(data.system)
     return tokenizer, find_end_tokens(tokenizer, model_config.path)
 
 
@@ -238,7 +238,7 @@ def _export_adapter(
     """Writes the adapter, and returns the fraction of the training's change that it keeps."""
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
-        kept_fraction = read_back_adapter(trained.probe, base, scratch, str(run.adapter))
+        kept_fraction = read_back_adapter(trained.probe.drop_default_system_chats(), base, scratch, str(run.adapter))
     write_model_card(config, run, run.adapter, meta)
     return kept_fraction
 

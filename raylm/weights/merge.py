@@ -83,6 +83,8 @@ def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto"
     if not is_reward_model:
         with warn_if_unreadable(output):
             probe = _measure_adapter(peft_model, adapter, tokenizer, peaks)
+            vocab_size = unwrap_model(peft_model).config.get_text_config().vocab_size
+            probe = add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), vocab_size)
     expected = compute_sample_logits(peft_model)
     model = merge_and_verify(peft_model, str(adapter))
     output.parent.mkdir(parents=True, exist_ok=True)
@@ -125,5 +127,4 @@ def _measure_adapter(
         probe = Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))
     if saved:  # trained on the quantized version of this base
         probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
-    vocab_size = unwrap_model(peft_model).config.get_text_config().vocab_size
-    return add_tokenizer_encodings(probe, tokenizer, build_prompt_renderer(tokenizer), vocab_size)
+    return probe

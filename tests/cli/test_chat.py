@@ -18,6 +18,7 @@ from raylm.cli.chat import chat_in_terminal
 from raylm.config.serving import ServeConfig
 from raylm.data.formats.images import as_data_url
 from raylm.errors import ServingError
+from raylm.models.template_defaults import set_default_system
 from raylm.serving.client import connect_to_server
 from tests.tiny import CHATML
 
@@ -122,28 +123,19 @@ def test_a_chat_needs_a_template_before_a_model_loads(
     assert [config.engine for config in started] == [{"chat_template": f"{tmp_path}/t.jinja"}, {}]
 
 
-def test_a_chat_has_the_system_prompt_of_its_run_unless_another_is_given(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_a_chat_sends_an_adapters_system_prompt_unless_another_is_given(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def chat(model: Path, *options: str) -> tuple[list[str], str]:
-        assert main(["chat", str(model), "hello", *options]) == 0
-        return [message["content"] for message in ASKED.pop()["messages"][:-1]], capsys.readouterr().err
+    def chat(*options: str) -> list[str]:
+        assert main(["chat", str(tiny_model_dir), "hello", *options]) == 0
+        return [message["content"] for message in ASKED.pop()["messages"][:-1]]
 
-    run = tmp_path / "sweep/trial"
-    shutil.copytree(tiny_model_dir, run / "export")
-    (run / "config.yaml").write_text("data: {system: '42'}")
-    (run.parent / "best").symlink_to(run)
-    copy = shutil.copytree(run / "export", run / "copy")
+    (tmp_path / "chat_template.jinja").write_text(set_default_system(CHATML, "42"))
     with listing("tiny") as url:
         monkeypatch.setattr("raylm.serve", lambda _: nullcontext(SimpleNamespace(url=url, adapter=None)))
-        expected = (["42"], 'Using the system prompt of the run (--system "" for none): 42\n')
-        assert chat(run) == chat(run / "export") == chat(run.parent) == expected
-        assert chat(tiny_model_dir, "--adapter", str(run / "adapter")) == expected
-        assert chat(run, "--system", "Be brief.") == (["Be brief."], "")
-        assert chat(run, "--system", "") == chat(tiny_model_dir) == ([], "")
-        assert chat(copy) == ([], "")
-        (run / ".raylm-run").touch()
-        assert chat(copy) == expected
+        assert chat("--adapter", str(tmp_path)) == ["42"]
+        assert chat("--adapter", str(tmp_path), "--system", "Be brief.") == ["Be brief."]
+        assert chat() == []
 
 
 def test_images_belong_to_one_message(tmp_path: Path) -> None:

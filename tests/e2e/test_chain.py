@@ -22,6 +22,7 @@ from tests.waiting import wait_until
 
 RAYLM = str(Path(sys.executable).with_name("raylm"))
 COMPLETIONS = {"who are you?": "the answer is yes.", "hello": "hello world"}
+SYSTEM = "hello world"
 NUM_ROWS = 600
 
 
@@ -35,8 +36,8 @@ def write_training(folder: Path) -> Path:
     data = folder / "data.jsonl"
     data.write_text("".join(json.dumps(rows[number % len(rows)]) + "\n" for number in range(NUM_ROWS)))
     config = {
-        "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128))},
-        "data": {"train": str(data), "max_seq_len": 256, "piece_bytes": 4096, "window_bytes": 24_000},
+        "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128, max_position_embeddings=384))},
+        "data": {"train": str(data), "system": SYSTEM, "max_seq_len": 384, "piece_bytes": 4096, "window_bytes": 24_000},
         "run": {"dir": str(folder / "run")},
         "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 2, "precision": "fp32"},
         "deepspeed": {"stage": 3},
@@ -52,6 +53,14 @@ def complete(client: OpenAI, prompt: str) -> tuple[str | None, str]:
     messages: list[Any] = [{"role": "user", "content": prompt}]
     response = client.chat.completions.create(model="tuned", messages=messages, temperature=0, max_tokens=16)
     return response.choices[0].message.content, response.choices[0].finish_reason
+
+
+def encode_prompt(client: OpenAI, **contents: str) -> list[int]:
+    """Returns the token ids that the server renders for one message per role."""
+    messages: list[Any] = [{"role": role, "content": content} for role, content in contents.items()]
+    options = {"return_token_ids": True}
+    response = client.chat.completions.create(model="tuned", messages=messages, max_tokens=1, extra_body=options)
+    return list(response.model_dump()["prompt_token_ids"])
 
 
 @pytest.mark.timeout(900)
@@ -79,6 +88,11 @@ def test_a_server_generates_what_two_workers_with_zero_3_have_trained(tmp_path: 
         with OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="none", max_retries=0, http_client=http) as client:
             for prompt, completion in COMPLETIONS.items():
                 assert complete(client, prompt) == (completion, "stop")
+            default = encode_prompt(client, user="hello")
+            assert default == encode_prompt(client, system=SYSTEM, user="hello")
+            own = encode_prompt(client, system="hello", user="hello")
+            assert len(own) < len(default)
+            assert own == encode_prompt(client, developer="hello", user="hello")
         processes = psutil.Process(server.pid).children(recursive=True)
         for name in ("ray::ServeReplica", "VLLM::EngineCore"):
             assert any(name in command_line(process) for process in processes), name

@@ -1,7 +1,6 @@
 """The example command that `raylm serve` prints, as a shell parses it."""
 
 import json
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,9 @@ import pytest
 from safetensors.torch import save_file
 
 from raylm.config.serving import ServeArgs
+from raylm.models.template_defaults import set_default_system
 from raylm.serving.example_request import make_curl_command
+from tests.tiny import CHATML
 
 URL = "http://127.0.0.1:8000"
 
@@ -67,9 +68,8 @@ def test_of_a_reward_model_it_asks_for_a_score(tmp_path: Path) -> None:
     assert [message["role"] for message in json.loads(body)["messages"]] == ["user", "assistant"]
 
 
-def test_the_example_has_the_system_prompt_of_the_run(tiny_model_dir: Path, tmp_path: Path) -> None:
-    shutil.copytree(tiny_model_dir, tmp_path / "export")
-    (tmp_path / "config.yaml").write_text("data: {system: Be short.}")
+def test_the_example_has_an_adapters_system_prompt(tiny_model_dir: Path, tmp_path: Path) -> None:
+    (tmp_path / "chat_template.jinja").write_text(set_default_system(CHATML, "Be short."))
     assert '{"role": "system", "content": "Be short."}' in make_curl_command(
-        ServeArgs(model=str(tmp_path / "export")), None, URL, "m"
+        ServeArgs(model=str(tiny_model_dir), adapter=str(tmp_path)), None, URL, "m"
     )

@@ -18,9 +18,10 @@ from raylm.cli import main
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
 from raylm.models.folder import resolve_model_folder
+from raylm.models.template_defaults import set_default_system
 from raylm.weights.gguf_writer import write_gguf
 from tests.published import Published
-from tests.tiny import build_tokenizer, smollm2_gguf
+from tests.tiny import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer, smollm2_gguf
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 TEXTS = [
@@ -192,6 +193,18 @@ def test_completions_are_those_of_transformers(tmp_path: Path) -> None:
             best, second = logits.log_softmax(-1).topk(2).values.unbind(-1)
             differs = logits.argmax(-1) != torch.tensor(answer)
             assert not (differs & (best - second > 0.05)).any(), word
+
+
+def test_llama_cpp_adds_the_exported_system_prompt(tmp_path: Path) -> None:
+    folder = build_tiny_model(tmp_path / "model")
+    (folder / "chat_template.jinja").write_text(set_default_system(CHATML, AWKWARD_TEXT))
+    write_gguf(folder, tmp_path / "model.gguf", "f32")
+    question = {"role": "user", "content": "Hi"}
+    with _llama_cpp(tmp_path / "model.gguf") as post:
+        default = post("/apply-template", {"messages": [question]})["prompt"]
+        own = post("/apply-template", {"messages": [{"role": "system", "content": "Mine"}, question]})["prompt"]
+    assert default.startswith(f"<|im_start|>system\n{AWKWARD_TEXT}<|im_end|>\n<|im_start|>user")
+    assert own == default.replace(AWKWARD_TEXT, "Mine")
 
 
 def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
+from raylm.models.template_defaults import add_default_variable, set_default_system
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -155,15 +156,35 @@ class ChatTemplate:
 
     def to_jinja(self) -> str:
         """Returns the template for servers, with the options as defaults, except the date."""
-        return self._format_options() + (self._source or str(self._tokenizer.get_chat_template()))
+        return self._add_defaults(self._source or str(self._tokenizer.get_chat_template()), system=None)
 
-    def _format_options(self) -> str:
-        defaults = [
-            f"{{%- if {name} is not defined -%}}{{%- set {name} = {json.dumps(value)} -%}}{{%- endif -%}}"
-            for name, value in self._options.items()
-            if name != "strftime_now"
-        ]
-        return "".join(defaults)
+    def export(self, system: str | None) -> str | dict[str, str]:
+        """Returns an export's `chat_template`: like `to_jinja`, plus a default system prompt and any named variants."""
+        sources = self._source or self._tokenizer.chat_template
+        if isinstance(sources, dict):
+            return {name: self._add_defaults(source, system) for name, source in sources.items()}
+        return self._add_defaults(sources, system)
+
+    def _add_defaults(self, source: str, system: str | None) -> str:
+        if system and not self._rejects_system_role(source):
+            source = set_default_system(source, system, as_parts=self._render.needs_content_parts(source))
+        for name, value in self._options.items():
+            if name != "strftime_now":
+                source = add_default_variable(source, name, value)
+        return source
+
+    def _rejects_system_role(self, source: str) -> bool:
+        """Returns whether a system message breaks a chat that works without it. Runs on plain text never notice."""
+        render = JinjaRenderer(lambda tools: source, self._tokenizer.special_tokens_map, self.name)
+
+        def accepts(*roles: str) -> bool:
+            try:
+                render([{"role": role, "content": "Hi"} for role in roles], None, self._options)
+            except RowProblem:
+                return False
+            return True
+
+        return accepts("user") and not accepts("system", "user")
 
 
 def _split_into_segments(sequence: AssistantSpans) -> list[Segment]:

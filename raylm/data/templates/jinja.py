@@ -2,10 +2,12 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date
+from functools import lru_cache
 from typing import Any
 
 from raylm.data.schema import IMAGE_MARK, Message, RowProblem, Tool
 from raylm.errors import ModelError, first_line
+from raylm.models.template_defaults import remove_default_system
 
 UNSUPPORTED = "Change the row, or choose another template (`raylm data templates` lists the presets)."
 """Advice for a conversation that a template does not support."""
@@ -49,12 +51,12 @@ class JinjaRenderer:
             served[-1]["thinking"] = messages[-1]["reasoning"]
         tool_list = list(tools) if tools else None
         source = self._get_source(tool_list)
-        if "image" in source:
+        if _mentions_images(source):
             for message in served:
                 content = message["content"]
                 if not isinstance(content, str):
                     continue
-                if IMAGE_MARK in content or (message["role"] != "tool" and self._needs_content_parts(source)):
+                if IMAGE_MARK in content or (message["role"] != "tool" and self.needs_content_parts(source)):
                     message["content"] = _split_content_parts(content)
         variables = {
             "messages": served,
@@ -66,9 +68,11 @@ class JinjaRenderer:
             variables["strftime_now"] = date.fromisoformat(variables["strftime_now"]).strftime
         return self._render_source(source, variables)
 
-    def _needs_content_parts(self, source: str) -> bool:
+    def needs_content_parts(self, source: str) -> bool:
         """Whether the template shows the content of messages only if it is a list of parts, as some templates of
         vision-language models do."""
+        if not _mentions_images(source):
+            return False
         if source not in self._needs_parts_cache:
             content = "Vx0p5xV"
             messages = [{"role": "user", "content": content}]
@@ -107,6 +111,11 @@ def list_variables(source: str) -> frozenset[str]:
     from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
 
     return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}
+
+
+@lru_cache
+def _mentions_images(source: str) -> bool:
+    return "image" in remove_default_system(source)
 
 
 def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raylm.models.template_defaults import find_default_system, remove_default_system
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -97,6 +98,8 @@ class Probe:
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
     """`digest_template` of the training's chat template."""
+    system: str | None = None
+    """The default system prompt that the export added to this template."""
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
@@ -121,6 +124,17 @@ class Probe:
             start=[self.start[index] for index in kept] if self.start else [],
             written=[self.written[index] for index in kept],
         )
+
+    def drop_default_system_chats(self) -> "Probe":
+        """Returns the probe without chats that rely on `system`, which a shared base model doesn't add for adapters."""
+        if not self.system:
+            return self
+        encodings = [
+            encoding
+            for encoding in self.encodings
+            if isinstance(encoding.prompt, str) or encoding.prompt[0]["role"] == "system"
+        ]
+        return replace(self, encodings=encodings)
 
     def loses_change_in(self, dtype: str) -> bool:
         """Returns whether an engine that casts the weights to `dtype` (bf16, fp16, fp32) loses too much of a change
@@ -150,8 +164,10 @@ def digest_probe(probe: Probe | None) -> str:
 
 
 def digest_template(template: str | dict[str, str] | None) -> str:
-    """Returns a digest of the text of a chat template. Empty if there is none, or several named ones."""
-    return hashlib.sha256(template.strip().encode()).hexdigest()[:16] if isinstance(template, str) else ""
+    """Returns a digest of a chat template without its default system prompt. Empty for none, or several named ones."""
+    if not isinstance(template, str):
+        return ""
+    return hashlib.sha256(remove_default_system(template).strip().encode()).hexdigest()[:16]
 
 
 def make_probe_prompts(tokenizer: "PreTrainedTokenizerBase") -> list[list[int]]:
@@ -162,7 +178,9 @@ def make_probe_prompts(tokenizer: "PreTrainedTokenizerBase") -> list[list[int]]:
         [{"role": "user", "content": prompt}, {"role": "assistant", "content": completion}]
         for prompt, completion in _CONVERSATIONS
     ]
-    return [tokenizer.apply_chat_template(chat, return_dict=False) for chat in chats]
+    # The logits of a long system prompt would take gigabytes.
+    template = remove_default_system(tokenizer.get_chat_template())
+    return [tokenizer.apply_chat_template(chat, chat_template=template, return_dict=False) for chat in chats]
 
 
 def add_tokenizer_encodings(
@@ -174,7 +192,8 @@ def add_tokenizer_encodings(
     vocab_size: number of tokens in the model's embedding.
     """
     encodings = _encode(tokenizer, render, vocab_size)
-    return replace(probe, encodings=encodings, template=digest_template(tokenizer.chat_template))
+    system = find_default_system(tokenizer.get_chat_template()) if tokenizer.chat_template else None
+    return replace(probe, encodings=encodings, template=digest_template(tokenizer.chat_template), system=system)
 
 
 def _encode(tokenizer: "PreTrainedTokenizerBase", render: Render | None, vocab_size: int) -> list[Encoding]:

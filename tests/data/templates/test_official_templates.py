@@ -1,8 +1,10 @@
 """Loss masks with the official chat templates of current models, and the table of docs/data.md that describes them."""
 
+import copy
 import os
 import re
-from functools import cache
+from datetime import date
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.templates.segments import Segment
 from raylm.data.templates.special_tokens import list_control_tokens
 from tests.data.support import bot, call, user
+from tests.tiny import AWKWARD_TEXT
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
 FILES = sorted((SHARED / "chat-templates").glob("*.jinja"))
@@ -189,3 +192,25 @@ def test_the_table_in_the_docs_is_of_these_templates() -> None:
     text = "\n".join([f"| models | {' | '.join(CHATS)} |", "|---" * (len(CHATS) + 1) + "|", *table])
     print(text)
     assert text in DOCS.read_text()
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_an_export_renders_the_system_prompt_as_training_did(file: Path) -> None:
+    day = date(2026, 12, 24)
+    template = load_chat_template("auto", _tokenizer(file), file.stem, {"strftime_now": day.isoformat()})
+    exported = copy.copy(_tokenizer(file))
+    exported.chat_template = template.export(AWKWARD_TEXT)
+    assert load_chat_template("auto", exported, file.stem).get_end_tokens() == template.get_end_tokens()
+    render = partial(
+        exported.apply_chat_template, tokenize=False, add_generation_prompt=True, strftime_now=day.strftime
+    )
+    turns = CHATS["turns"]["messages"][:-1]
+    default = [{"role": "system", "content": AWKWARD_TEXT}, *turns]
+    own = [{"role": "system", "content": "Be brief."}, *turns]
+    for tools in (None, [TOOL]):
+        try:
+            trained = template.render_prompt({"messages": default, "tools": tools})
+        except RowProblem:
+            continue  # training rejects such rows
+        assert render(turns, tools=tools) == trained
+        assert render(own, tools=tools) == template.render_prompt({"messages": own, "tools": tools})

@@ -183,6 +183,33 @@ def test_a_server_with_another_chat_template_is_announced(
         assert "another chat template" in caplog.text
 
 
+def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
+    base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = train_and_export(base, tmp_path / "run", *LORA, "data.system=hello world")
+    raylm.merge_adapter(run / "adapter", tmp_path / "merged")
+    raylm.quantize(run, tmp_path / "int8", "int8")
+    for folder in (run / "export", run / "adapter", tmp_path / "merged", tmp_path / "int8"):
+        tokenizer = AutoTokenizer.from_pretrained(folder)
+        prompt = tokenizer.apply_chat_template([{"role": "user", "content": "Hi"}], tokenize=False)
+        assert prompt.startswith("<|im_start|>system\nhello world<|im_end|>"), folder
+
+    cpu = [Node({"CPU": 4})]
+    shared = {"model": str(base), "adapter": str(run / "adapter")}
+    engine = {"chat_template": str(run / "adapter/chat_template.jinja")}
+    plan_server(ServeConfig(model=str(run)), cpu)
+    plan_server(ServeConfig.model_validate({**shared, "engine": engine}), cpu)
+    assert "was trained with" not in caplog.text
+    plan_server(ServeConfig.model_validate(shared), cpu)
+    assert "adapter adapter was trained with a different system prompt" in caplog.text
+
+    # `raylm verify` still accepts the adapter on its base.
+    _, chat = read(run / "adapter")["encodings"]
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    assert chat["ids"] == tokenizer.apply_chat_template(chat["prompt"], add_generation_prompt=True, return_dict=False)
+    assert read(tmp_path / "merged")["encodings"] == read(run / "export")["encodings"]
+
+
 def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp_path: Path) -> None:
     other = build_bf16_model(tmp_path, hidden_size=64)
     with pytest.raises(ModelError, match="none of them fits"):
