@@ -48,7 +48,7 @@ def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def encode_json_line(value: Mapping[str, Any]) -> bytes:
+def _encode_json_line(value: Mapping[str, Any]) -> bytes:
     """Returns a value as a line of JSON. The module `json` would need most of the time of admission control."""
     try:
         return msgspec.json.encode(value) + b"\n"
@@ -71,7 +71,7 @@ def log_request(fields: Mapping[str, Any]) -> None:
     """Writes the line of one request. A full disk does not end the request."""
     try:
         if _file:
-            _file.write(encode_json_line(fields))
+            _file.write(_encode_json_line(fields))
     except OSError as error:
         logger.error("the access log cannot be written: %s", error.strerror)
 
