@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import httpx
 import psutil
@@ -30,12 +29,6 @@ class HeadNode:
     address: str
     dashboard_url: str
     environment: dict[str, str]
-
-    def query(self, kind: str) -> list[dict[str, Any]]:
-        """Returns the records of Ray's state API for `nodes` or `actors`."""
-        headers = {"authorization": f"Bearer {self.environment['RAY_AUTH_TOKEN']}"}
-        url = f"{self.dashboard_url}/api/v0/{kind}?detail=true&limit=1000"
-        return list(httpx.get(url, headers=headers, trust_env=False, timeout=60).json()["data"]["result"]["result"])
 
 
 @contextmanager

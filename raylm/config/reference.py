@@ -7,7 +7,7 @@ import json
 import typing
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal
 
@@ -114,7 +114,7 @@ def _format_type(annotation: Any) -> str:
         return f"list of {_format_type(arguments[0])}"
     if origin is dict:
         return "mapping"
-    if annotation in (date, datetime):
+    if annotation is date:
         return "date"
     names = {str: "text", int: "integer", float: "number", bool: "`true`, `false`", NoneType: "`null`"}
     return names.get(annotation, "mapping" if find_section_class(annotation) else "any value")

@@ -175,10 +175,7 @@ def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
             continue
         entry = path / name
         if name in _CHECKPOINT_FOLDERS:
-            folders = list_checkpoint_folders(entry)
-            # A leftover link would point to a checkpoint of the next run.
-            links = [link for link in entry.glob("*") if link.is_symlink() and entry / link.readlink() in folders]
-            _delete([*links, *folders, *entry.glob(".step-*")])
+            _delete([*list_checkpoint_folders(entry), *entry.glob(".step-*")])
         elif name in _MODEL_FOLDERS and entry.is_dir():
             _delete(list_model_files(entry))
         elif name == COPIES_FOLDER:

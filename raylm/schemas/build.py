@@ -68,10 +68,6 @@ class _FileSchema(GenerateJsonSchema):
             return self.generate_inner(schema["schema"])
         return super().default_schema(schema)
 
-    def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
-        """The format `date-time` would require a time and a time zone."""
-        return dict(_TEXT)
-
     def field_title_should_be_set(self, schema: object) -> bool:
         return False
 

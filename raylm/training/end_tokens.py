@@ -146,7 +146,7 @@ def _select_ends_in_data(
 ) -> list[int]:
     """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
     end token, unless it is a rendered conversation. Remote files and many files count as conversations."""
-    if not 0 < len(files) <= _MAX_FILES or any(get_scheme(file.path) for file in files):
+    if len(files) > _MAX_FILES or any(get_scheme(file.path) for file in files):
         return end_ids
     used_ids = {tokenizer.eos_token_id}
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))

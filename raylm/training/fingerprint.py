@@ -65,7 +65,6 @@ def compute_run_fingerprint(config: TrainConfig, dataset: WindowedDataset, table
     fingerprint = compute_settings_fingerprint(config)
     if len(dataset.windows) > 1:
         sources = config.data.train
-        # One digest, because `check_fingerprint` would skip a key that only one of two mappings has.
         layouts = [
             (source.format, source.columns, source.template and Path(source.template).name) for source in sources
         ]

@@ -35,7 +35,6 @@ def _finished_run(path: Path) -> RunDir:
     for folder in (run.checkpoints / "step-00000002", run.checkpoints / ".step-00000004.token", run.export):
         folder.mkdir(parents=True)
         (folder / "model.safetensors").write_bytes(b"weights")
-    (run.checkpoints / "best").symlink_to("step-00000002")
     for name in USERS:
         (path / name).parent.mkdir(exist_ok=True)
         (path / name).write_text("by hand")
@@ -64,7 +63,6 @@ def test_overwriting_deletes_the_run_and_keeps_the_files_of_the_user(tmp_path: P
     assert _files(tmp_path / "run") == before
     _open(tmp_path / "run", "run.overwrite=true")
     assert _files(tmp_path / "run") == {".raylm-run", "config.yaml", *USERS}
-    assert not (tmp_path / "run/checkpoints/best").is_symlink()
 
 
 def test_a_mirror_in_the_run_directory_is_refused(tmp_path: Path) -> None:

@@ -277,7 +277,7 @@ def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_b
     prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
     data = TrainData(ray_cluster.put((prepared.table, prepared.plan(job.config))), ray_cluster.put((None, None)))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylm.training.launch.ray_train._start_engines", lambda *_: [])
+        patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
         worker_data = _build_worker_data(job, data, rank=0, world_size=1)
         assert worker_data.rollouts
         worker_data.rollouts()._steps.get_batch(8, 0, 2)

@@ -214,11 +214,9 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
 
 
 def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
-    """Keeps the newest `keep_last` checkpoints, those that a link in `root` names, and with keep_best the best one.
-    Deletes all others."""
+    """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one."""
     checkpoints = list_checkpoints(root)
-    named = {link.resolve() for link in root.glob("*") if link.is_symlink()}
-    keep = {*checkpoints[-keep_last:], *(path for path in checkpoints if path.resolve() in named)}
+    keep = set(checkpoints[-keep_last:])
     if keep_best:
         best = select_best_checkpoint(map(read_meta, checkpoints))
         if best is not None:
