@@ -276,12 +276,14 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
-def test_a_plan_for_gpus_advises_on_checkpointing(make_plan: Any) -> None:
+def test_a_plan_for_gpus_advises_on_checkpointing(make_plan: Any, tmp_path: Path) -> None:
     settings = ["cluster.use_gpu=true", *LARGE_MICRO_BATCH]
     roomy = make_plan(*settings, memory_gib=80)
     assert "checkpointing   true" in format_plan(roomy)
     assert format_plan(roomy)[-1].startswith("training.gradient_checkpointing=false is faster and also fits")
     assert not make_plan(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
+    windowed = build_tiny_model(tmp_path / "windowed", sliding_window=16)
+    assert not make_plan(*settings, f"model.path={windowed}", memory_gib=80).checkpointing_advice
     peak_gib = roomy.chosen.peak / 2**30
     assert not make_plan(*settings, memory_gib=1.2 * peak_gib).checkpointing_advice
     tight = make_plan(*settings, memory_gib=0.99 * peak_gib)

@@ -120,7 +120,7 @@ OFFLOADED = ["offload_optimizer=true", "offload_param=true"]
     ("world_size", "options", "method"),
     [
         (2, _zero("stage=3"), "full"),
-        (2, _zero("stage=3"), "lora"),
+        (2, [*_zero("stage=3"), "training.gradient_checkpointing=true"], "lora"),  # the default on GPUs
         (2, _zero("stage=3"), "lisa"),
         (2, _zero("stage=2"), "full"),
         pytest.param(1, _zero("stage=3"), "full", marks=SLOW),
