@@ -6,6 +6,7 @@ set:
   # A fixed validation set: data.eval_ratio would hold out different examples for each seed.
   data.eval: examples/data/identity_eval.json
   data.eval_ratio: null
+  data.split_seed: 0  # otherwise, each seed would draw its own data.sample of the validation set
   training.early_stopping_patience: null
 dir: runs/sweeps/learning_curve
 space:

@@ -61,7 +61,7 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
         "training": {"num_epochs": 2, "evals_per_epoch": 1, "early_stopping_patience": 1},
     }
     (tmp_path / "run.yaml").write_text(to_yaml(base))
-    overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json"]
+    overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json", "data.sample=0.8"]
     config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", qualify_overrides(overrides))
     trial_configs = TrialConfigs(config, tmp_path / "sweep")
     trials = trial_configs.check()
@@ -78,4 +78,3 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
         trained[trial.data.train_ratio, trial.run.seed] = set(data.table.stored["index"].to_pylist())
     assert len(validation_digests) == 1
     assert all(trained[0.25, seed] < trained[0.5, seed] < trained[1, seed] for seed in (0, 1, 2))
-    assert trained[0.5, 0] != trained[0.5, 1]
