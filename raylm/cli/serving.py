@@ -47,7 +47,7 @@ def add(commands: Commands) -> None:
         "target", metavar="MODEL_OR_URL", help="hub id, folder, run directory, GGUF file, or http://… of a server"
     )
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
-    chat.add_argument("--system", help="system prompt (default: the one used in training, data.system)")
+    chat.add_argument("--system", help="system prompt (default for a local model or adapter: its data.system)")
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
     chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of a response")
     chat.add_argument("--api-key-file", help="file with the API key of the server")
@@ -172,8 +172,8 @@ def _chat(options: Namespace) -> None:
     args = split_models(config)[0]
     if lacks_chat_template(resolve_model_folder(args.model), args.engine):  # before the model loads
         raise ModelError(args.model, "has no chat template.", "Set engine.chat_template to a Jinja file.")
-    if options.system is None and args.adapter:  # the server uses the base model's template
-        chat_options["system"] = read_default_system(args.adapter)
+    if options.system is None:  # the server doesn't add it for an adapter or gpt-oss
+        chat_options["system"] = read_default_system(args.adapter or args.model)
     with raylm.serve(config) as server:
         chat_in_terminal(server.url, model=server.adapter, **chat_options)
 

@@ -113,8 +113,8 @@ class EvaluateConfig(ActorPlacementConfig):
     max_tokens: int = Field(default=256, ge=1)
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
-    """System prompt for conversations that have none. Default for `data`: the `data.system` exported with `model`,
-    which `against` also gets unless it has its own."""
+    """System prompt for conversations and chat tasks that have none. Both models get it. Default: the `data.system`
+    exported with a local `model`."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""

@@ -30,7 +30,7 @@ class GenerateConfig(ActorPlacementConfig):
     output: Location = "generations.jsonl"
     """File that ends with .jsonl or .jsonl.gz. It gets one object per row, in the order of the input."""
     system: str | None = None
-    """System prompt for conversations that have none."""
+    """System prompt for conversations that have none. Default: the `data.system` exported with the model or adapter."""
     template: str = "auto"
     """Chat template, as `data.template`. `none` continues plain text without a template."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}

@@ -129,11 +129,13 @@ def _generate(
     text = "".join(f"{json.dumps(row)}\n" for row in rows)
     if not input_file.is_file() or input_file.read_text() != text:  # the time of a file is part of a run's fingerprint
         write_atomically(input_file, text)
+    template = (task.data.template or config.template) if task.chat else PLAIN
     generate_config = GenerateConfig(
         model=model,
         data=str(input_file),
         output=str(output),
-        template=(task.data.template or config.template) if task.chat else PLAIN,
+        template=template,
+        system=None if template == PLAIN else config.system,
         chat_template_kwargs=config.chat_template_kwargs,
         max_tokens=task.max_tokens,
         stop=task.stop,

@@ -19,7 +19,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
-from raylm.evaluation.tasks import Question, SourceRow
+from raylm.evaluation.tasks import Question, SourceRow, build_messages
 from raylm.inference.result_log import Line
 from raylm.utils.formatting import format_percent
 
@@ -201,7 +201,7 @@ class LoglikelihoodScorer:
         pairs = []
         for prompt, completion in zip(question.prompts, question.completions, strict=True):
             if self._template and task.chat:
-                messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+                messages = build_messages(prompt, self._config.system)
                 prefill = messages[-1]["content"] if messages[-1]["role"] == "assistant" else None
                 prompt = self._template.render_prompt({"messages": messages if prefill is None else messages[:-1]})
                 prompt = close_reasoning(prompt, self._template.reasoning_markers) + (prefill or "")

@@ -267,13 +267,12 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
 
 
 def _share_system_prompt(config: EvaluateConfig) -> EvaluateConfig:
-    """Makes the model's exported system prompt explicit, so that `against` gets it too unless it has its own."""
-    if config.system or "system" in config.model_fields_set or not config.data:
-        return config
-    system = read_default_system(config.model)
-    if config.against and read_default_system(config.against) not in (None, system):
-        return config
-    return config.model_copy(update={"system": system}) if system else config
+    """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts."""
+    if config.system is None:
+        config = config.model_copy(update={"system": read_default_system(config.model)})
+    if config.against and read_default_system(config.against) not in (None, config.system):
+        logger.warning("%s was trained with a different system prompt, which can skew the comparison.", config.against)
+    return config
 
 
 def _read_jobs(config: EvaluateConfig) -> list[_Job]:

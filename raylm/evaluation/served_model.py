@@ -18,6 +18,7 @@ from raylm.evaluation.api_client import (
     is_server_url,
     strip_url_secrets,
 )
+from raylm.evaluation.tasks import build_messages
 from raylm.inference.result_log import Line, ResultLog
 from raylm.utils.formatting import format_count, join_names
 
@@ -92,7 +93,13 @@ def generate_with_server(
         for key, value in _build_request_options(config, task).items()
         if key not in ("extra_headers", "extra_query")
     }
-    settings = {"model": name, "url": client.url, "chat_template_kwargs": config.chat_template_kwargs, **options}
+    settings = {
+        "model": name,
+        "url": client.url,
+        "system": config.system,
+        "chat_template_kwargs": config.chat_template_kwargs,
+        **options,
+    }
     # The server may have another model at this URL now, also after an interruption.
     fingerprint = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
     with ResultLog(output, fingerprint, overwrite=overwrite or not config.resume) as result_log:
@@ -133,7 +140,7 @@ def _request_chat_completion(client: ApiClient, name: str, config: EvaluateConfi
         "skip_special_tokens": False if client.is_vllm else None,
         **_build_request_options(config, task),
     }
-    messages = to_openai_format(row.get("messages") or [{"role": "user", "content": row["prompt"]}])
+    messages = to_openai_format(build_messages(row.get("messages") or row["prompt"], config.system))
     choice = client.complete(name, messages, options)
     message = choice.message
     reasoning = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)

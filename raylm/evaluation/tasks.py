@@ -69,6 +69,14 @@ class Question:
         return "\n\n".join(f"{message['role']}: {message['content']}" for message in prompt)
 
 
+def build_messages(prompt: Prompt, system: str | None) -> list[dict[str, Any]]:
+    """Returns a prompt as a chat. system: added unless the prompt has its own."""
+    messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
+    if system and messages[0]["role"] != "system":
+        messages.insert(0, {"role": "system", "content": system})
+    return messages
+
+
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
     """Returns the declarations of tasks.
 

@@ -43,6 +43,7 @@ from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support
 from raylm.models.rope import check_lengths
+from raylm.models.template_defaults import read_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
@@ -117,6 +118,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         check_vllm_lora_support(folder, config.engine)
         check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
+        if config.system is None and config.template != PLAIN:  # the base model's template doesn't add it
+            config = config.model_copy(update={"system": read_default_system(str(config.adapter))})
     check_lengths(folder, config.max_model_len, config.engine, max_tokens=config.max_tokens)
     return CheckedGeneration(config, folder, files)
 

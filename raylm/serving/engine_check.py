@@ -21,7 +21,7 @@ from raylm.engines.vllm_errors import is_invalid_request
 from raylm.errors import ModelError, first_line
 from raylm.models.export.comparison import SAME_ROUNDINGS, Comparison, compare_with_files
 from raylm.models.export.probe import PROBE_FILE, Probe, digest_template, read_probe
-from raylm.models.folder import resolve_model_folder
+from raylm.models.folder import read_config_json, resolve_model_folder
 from raylm.models.template_defaults import find_default_system
 
 if TYPE_CHECKING:
@@ -154,20 +154,23 @@ def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str)
     """Returns a warning if a server has another chat template than the training of a model or adapter."""
     if not (probe and (probe.template or probe.system)):
         return None
-    served_template = read_chat_template(
-        args.engine, find_tokenizer_folder(resolve_model_folder(args.model), args.engine)
-    )
+    folder = resolve_model_folder(args.model)
+    served_template = read_chat_template(args.engine, find_tokenizer_folder(folder, args.engine))
     if args.verify and probe.template and digest_template(served_template) != probe.template:
         return (
             f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
             "Set engine.chat_template to the chat_template.jinja that the run has exported."
         )
-    if find_default_system(served_template) != probe.system:
-        return (
-            f"{where} was trained with a different system prompt (data.system) from the server's default. "
-            "Send it with each request, or set engine.chat_template to the run's exported chat_template.jinja."
-        )
-    return None
+    served_system = find_default_system(served_template)
+    if served_system and read_config_json(folder).get("model_type") == "gpt_oss":
+        served_system = None  # vLLM renders these chats with the Harmony library, not with the template
+    if served_system == probe.system:
+        return None
+    if probe.system is None:
+        return f"{where} was trained without the default system prompt that the server's chat template adds."
+    return (
+        f"{where} was trained with a system prompt (data.system) that the server won't add. Send it with each request."
+    )
 
 
 def _find_changing_option(engine: Mapping[str, Any]) -> str | None:

@@ -35,7 +35,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:
-        if args.adapter and (system_prompt := read_default_system(args.adapter)):
+        if system_prompt := read_default_system(args.adapter or args.model):
             messages.insert(0, {"role": "system", "content": system_prompt})
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}

@@ -11,6 +11,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import build_meta_model
 from raylm.models.rope import build_rope_overrides
+from raylm.models.template_defaults import find_default_system, remove_default_system
 from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
@@ -85,7 +86,11 @@ def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokeni
     teacher_tokenizer = locate_tokenizer(use.config).load()
     _check_vocabulary(path, tokenizer.get_vocab(), teacher_tokenizer.get_vocab())
     check_embedding(config, tokenizer, teacher_config, path)
-    if teacher_tokenizer.chat_template != tokenizer.chat_template:
+    teacher_template = str(teacher_tokenizer.chat_template)
+    template = str(tokenizer.chat_template)
+    if find_default_system(teacher_template) not in (None, config.data.system or find_default_system(template)):
+        logger.warning("objective.teacher: %s runs without its own system prompt. Set data.system to use it.", path)
+    if remove_default_system(teacher_template) != remove_default_system(template):
         logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
     teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))

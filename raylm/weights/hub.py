@@ -23,10 +23,11 @@ def upload_model(model: str, repository: str) -> str:
         if api.repo_exists(repository):
             logger.info("%s exists: its weights are replaced in a new commit", repository)
         url = api.create_repo(repository, private=True, exist_ok=True)
+        paths = [*list_model_files(folder), *list_code_files(folder)]
         api.upload_folder(
             folder_path=folder,
             repo_id=url.repo_id,
-            allow_patterns=[path.name for path in (*list_model_files(folder), *list_code_files(folder))],
+            allow_patterns=[f"{path.name}/*" if path.is_dir() else path.name for path in paths],
             delete_patterns=["*.safetensors", "*.safetensors.index.json", PROBE_FILE],  # of another model
             commit_message="Model trained with raylm",
         )

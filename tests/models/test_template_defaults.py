@@ -1,19 +1,24 @@
 """`data.system` and template variables as defaults of the exported chat template, rendered by transformers."""
 
+import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 from transformers import AutoTokenizer
 
-from raylm.config.evaluation import EvaluateConfig
+import raylm
 from raylm.config.load import load_config
+from raylm.config.serving import ModelArgs
 from raylm.config.train import TrainConfig
-from raylm.evaluation.run import _share_system_prompt
-from raylm.models.export.probe import make_probe_prompts
+from raylm.data.templates.resolve import load_chat_template
+from raylm.models.export.probe import Probe, make_probe_prompts
 from raylm.models.template_defaults import read_default_system
+from raylm.serving.engine_check import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
-from tests.tiny import AWKWARD_TEXT, CHATML, build_tokenizer
+from raylm.ui.chat.runs import ChatRun, read_chat_run
+from tests.tiny import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer
 
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
 PARTS = (
@@ -78,14 +83,49 @@ def test_a_long_prompt_does_not_make_the_weight_check_more_expensive() -> None:
     assert make_probe_prompts(export(CHATML, system="word " * 1000)) == make_probe_prompts(export(CHATML))
 
 
-def test_the_base_is_evaluated_with_the_same_prompt(tmp_path: Path) -> None:
-    for name, system in (("base", None), ("new", "New"), ("old", "Old")):
-        export(PLAIN, system=system).save_pretrained(tmp_path / name)
+def test_rendered_prompts_are_still_recognized_when_training_an_export() -> None:
+    """This preset writes the system prompt inside the first user turn."""
+    rendered = render(export(None, template="llama2"), QUESTION, add_generation_prompt=True)
+    template = load_chat_template("auto", export(None, template="llama2", system="Trained"), "export")
+    assert template.is_rendered_prompt(rendered)
 
-    def choose(against: str, **settings: str) -> str | None:
-        models = {"model": str(tmp_path / "new"), "against": str(tmp_path / against)}
-        return _share_system_prompt(load_config(EvaluateConfig, {**models, "data": "rows.jsonl", **settings})).system
 
-    assert choose("base") == "New"
-    assert choose("base", system="Mine") == "Mine"
-    assert choose("old") is None
+def test_the_base_is_evaluated_with_the_same_prompt(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Both models have the same weights, so only their prompts can make the results differ."""
+    tuned = Path(shutil.copytree(tiny_model_dir, tmp_path / "tuned"))
+    export(CHATML, system="Trained").save_pretrained(tuned)
+    (tmp_path / "rows.jsonl").write_text('{"q": "who are you?", "c": ["yes", "no"], "a": 0}')
+    task = tmp_path / "mine.yaml"
+    task.write_text("tasks: {mine: {data: rows.jsonl, prompt: '{{ q }}', choices: c, answer: a, chat: true}}")
+
+    def have_equal_results(model: Path, against: Path) -> bool:
+        output = tmp_path / f"evals-{model.name}"
+        raylm.evaluate({"model": str(model), "against": str(against), "tasks": str(task), "output": str(output)})
+        first, second = output.glob("*/mine.jsonl")
+        return first.read_text() == second.read_text()
+
+    assert have_equal_results(tuned, tiny_model_dir)
+    assert "different system prompt" not in caplog.text
+    assert not have_equal_results(tiny_model_dir, tuned)
+    assert "tuned was trained with a different system prompt" in caplog.text
+
+
+@pytest.mark.parametrize(("model_type", "warns"), [("llama", False), ("gpt_oss", True)])
+def test_the_server_warns_if_vllm_ignores_the_template(model_type: str, warns: bool, tmp_path: Path) -> None:
+    folder = build_tiny_model(tmp_path)
+    export(CHATML, system="Trained").save_pretrained(folder)
+    (folder / "config.json").write_text(json.dumps({"model_type": model_type}))
+    warning = describe_template_mismatch(ModelArgs(model=str(folder)), Probe([], [], [], system="Trained"), "model")
+    assert bool(warning) == warns
+
+
+def test_the_web_ui_finds_an_inherited_prompt_but_follows_no_link(tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    export(CHATML, system="Trained").save_pretrained(runs / "dpo/export")
+    (runs / "dpo/config.yaml").write_text("model: {path: sft/export}")
+    assert read_chat_run(runs, "dpo") == ChatRun(runs / "dpo", "sft/export", "Trained")
+    outside = (runs / "dpo/export").rename(tmp_path / "outside")
+    (runs / "dpo/export").symlink_to(outside)
+    assert read_chat_run(runs, "dpo") == ChatRun(runs / "dpo", "sft/export", None)

@@ -18,6 +18,7 @@ from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import read_stored_dtype
+from raylm.models.template_defaults import set_default_system
 from raylm.training.checks import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model, build_tokenizer
@@ -184,6 +185,14 @@ def test_different_end_tokens_of_model_and_teacher_are_reported(
     first = ["data.template=chatml", "export.enabled=true", "training.max_steps=1"]
     run_in_process(make_config(base, tmp_path / "sft", *first), Rows())
     assert "ends completions" not in check(tmp_path / "sft/export", *ONLINE, teacher)
+
+
+def test_a_teachers_exported_system_prompt_is_reported(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:
+    teacher = build_tiny_model(tmp_path / "teacher")
+    (teacher / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
+    settings = ["objective.name=distill", f"objective.teacher={teacher}"]
+    assert "runs without its own system prompt" in check(tiny_model_dir, *settings)
+    assert "objective.teacher" not in check(tiny_model_dir, *settings, "data.system=Be brief.")
 
 
 def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:

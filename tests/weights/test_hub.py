@@ -99,7 +99,10 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
 
 
 def test_a_new_repository_is_private_and_has_the_files_of_the_model(run: Path, hub: dict[str, Any]) -> None:
+    (run / "export/additional_chat_templates").mkdir()
+    (run / "export/additional_chat_templates/tool_use.jinja").write_text("tools")
     assert raylm.push_to_hub(run, "org/tiny").endswith("org/tiny")
+    assert "additional_chat_templates/tool_use.jinja" in hub["uploaded"]
     assert hub["create"]["visibility"] == "private"
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= hub["uploaded"]
     assert "notes.txt" not in hub["uploaded"]

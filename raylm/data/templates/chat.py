@@ -15,7 +15,7 @@ from raylm.data.templates.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.data.templates.segments import Rendering, Segment
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.models.template_defaults import add_default_variable, set_default_system
+from raylm.models.template_defaults import add_default_variable, remove_default_system, set_default_system
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -120,14 +120,15 @@ class ChatTemplate:
 
     @cached_property
     def _prompt_markups(self) -> set[tuple[str, str]]:
-        """The last characters before a user turn, which no system prompt changes, and the text after it: with and
-        without thinking."""
+        """The last characters before a user turn and the text after it, with and without thinking. An exported system
+        prompt is left out, because some templates put it right before the user's text."""
+        source = remove_default_system(self._tokenizer.get_chat_template(self._source))
+        render = JinjaRenderer(lambda tools: source, self._tokenizer.special_tokens_map, self.name)
+        messages = [{"role": "user", "content": "Qq"}]
         markups = set()
         for options in ({}, {"enable_thinking": False}, {"enable_thinking": True}):
             with suppress(RowProblem):
-                prompt = self.render_prompt(
-                    {"messages": [{"role": "user", "content": "Qq"}], "chat_template_kwargs": options}
-                )
+                prompt = render(messages, None, self._options | options, add_generation_prompt=True)
                 before, _, after = prompt.rpartition("Qq")
                 if before.strip() and after.strip():
                     markups.add((before.rstrip()[-6:], after.strip()))

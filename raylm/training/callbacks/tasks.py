@@ -41,6 +41,7 @@ class TaskScores(Evaluation):
             model=run.config.model.path,
             tasks=tuple(self._tasks),
             template=data.template,
+            system=data.system,
             chat_template_kwargs=data.template_options,
         )
         self._scorer = LoglikelihoodScorer(settings, [])

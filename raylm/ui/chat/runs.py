@@ -9,6 +9,7 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 from raylm.config.load import read_yaml
 from raylm.errors import ConfigError
 from raylm.models.folder import is_adapter
+from raylm.models.template_defaults import find_default_system
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.folder import NotFoundError, locate
 
@@ -22,7 +23,7 @@ class _ChatSettings(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class ChatRun:
-    """A run. path: without links. base: its `model.path`. system: its `data.system`."""
+    """A run. path: without links. base: its `model.path`. system: the system prompt it was trained with."""
 
     path: Path
     base: str
@@ -54,6 +55,16 @@ def read_chat_run(folder: Path, name: str) -> ChatRun | None:
         if not file.is_relative_to(folder.resolve()):
             return None
         settings = _ChatSettings.model_validate(read_yaml(file))
+        system = settings.system or _read_inherited_system(folder, RunDir(path))
     except (NotFoundError, ConfigError, ValidationError, RuntimeError):  # RuntimeError: a loop of links
         return None
-    return ChatRun(path, settings.base, settings.system)
+    return ChatRun(path, settings.base, system)
+
+
+def _read_inherited_system(folder: Path, run: RunDir) -> str | None:
+    """Returns the system prompt that a run's export has kept from its base. Follows no link out of the folder."""
+    for model in (run.export, run.adapter):
+        file = (model / "chat_template.jinja").resolve()
+        if file.is_relative_to(folder.resolve()) and file.is_file():
+            return find_default_system(file.read_text(encoding="utf-8", errors="replace"))
+    return None

@@ -14,8 +14,10 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 
 import raylm
 from raylm.cli import main
+from raylm.config.generate import GenerateConfig
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ModelError
+from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
@@ -201,7 +203,9 @@ def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
     plan_server(ServeConfig.model_validate({**shared, "engine": engine}), cpu)
     assert "was trained with" not in caplog.text
     plan_server(ServeConfig.model_validate(shared), cpu)
-    assert "adapter adapter was trained with a different system prompt" in caplog.text
+    assert "adapter adapter was trained with a system prompt (data.system) that the server won't add" in caplog.text
+    generation = GenerateConfig.model_validate({**shared, "prompts": ["Hi"], "output": str(tmp_path / "out.jsonl")})
+    assert check_generation(generation).config.system == "hello world"
 
     # `raylm verify` still accepts the adapter on its base.
     _, chat = read(run / "adapter")["encodings"]
