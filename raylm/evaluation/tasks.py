@@ -8,7 +8,7 @@ import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +85,7 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
     folder: the setting `task_data`.
     Raises ConfigError, and DataError for a task without a file in the folder. Such tasks of a suite are skipped.
     """
-    shipped = load_config(TaskFile, SHIPPED)
+    shipped = _load_shipped_tasks()
     tasks: dict[str, TaskConfig] = {}
     for name in names:
         if name.endswith((".yaml", ".yml")):
@@ -120,6 +120,11 @@ def _resolve_next_to(file: str, path: str) -> str:
     if without_function.exists() or candidate.exists():
         return str(candidate)
     return path
+
+
+@cache
+def _load_shipped_tasks() -> TaskFile:
+    return load_config(TaskFile, SHIPPED)
 
 
 def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConfig:

@@ -311,10 +311,9 @@ def _check_folder(folder: Path, *, needs_weights: bool) -> None:
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
     # tokenizer.model and similar files are read only if there is no tokenizer.json.
     endings = (".safetensors", ".json") if (folder / "tokenizer.json").is_file() else ("",)
-    _refuse_pointers(
-        [file for name in _MODEL_FILES for file in sorted(folder.glob(name)) if file.name.endswith(endings)]
-    )
-    if any(folder.glob("*.safetensors")):
+    names = sorted(file.name for file in folder.glob("*") if file.name.endswith(endings))
+    _refuse_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(names, pattern)])
+    if fnmatch.filter(names, "*.safetensors"):
         if not is_adapter(str(folder)):  # models/lora/files.py checks adapters
             check_weight_files(folder)
         return

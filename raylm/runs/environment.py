@@ -1,5 +1,6 @@
 """Hardware and software of the machines of a run. Each machine writes its description when a worker starts there."""
 
+import functools
 import json
 import os
 import platform
@@ -33,18 +34,26 @@ def describe_host() -> dict[str, Any]:
     import torch
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
-    versions = {"python": platform.python_version(), "cuda": torch.version.cuda}
-    for package in PACKAGES:
-        with suppress(PackageNotFoundError):
-            versions[package] = version(package)
     return {
         "name": platform.node(),
         "cpu": f"{_read_cpu_name()}, {os.cpu_count()} CPUs",
         "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "gpus": [f"{gpu.name}, {gpu.total_memory / 2**30:.0f} GiB" for gpu in gpus],
         "platform": platform.platform(),
-        **versions,
+        "python": platform.python_version(),
+        "cuda": torch.version.cuda,
+        **_read_package_versions(),
     }
+
+
+@functools.cache
+def _read_package_versions() -> dict[str, str]:
+    """Cached, because a process keeps running the versions it imported even if they are upgraded during a run."""
+    versions = {}
+    for package in PACKAGES:
+        with suppress(PackageNotFoundError):
+            versions[package] = version(package)
+    return versions
 
 
 def _read_cpu_name() -> str:

@@ -120,9 +120,9 @@ def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
                 extended_points += [{**point, key: value} for value in _list_grid_values(dimension)]
             else:
                 extended_points.append(point)
+            if len(extended_points) > MAX_GRID:
+                raise ConfigError("space", f"has more than {MAX_GRID:,} combinations.", "Set search.name=random.")
         points = extended_points
-        if len(points) > MAX_GRID:
-            raise ConfigError("space", f"has more than {MAX_GRID:,} combinations.", "Set search.name=random.")
     return points
 
 
