@@ -2,10 +2,9 @@
 
 import json
 import shutil
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +19,7 @@ from raylm.data.formats.images import as_data_url
 from raylm.errors import ServingError
 from raylm.models.template_defaults import set_default_system
 from raylm.serving.client import connect_to_server
+from tests.http_server import serve_http
 from tests.tiny import CHATML
 
 ASKED: list[Any] = []
@@ -50,15 +50,8 @@ def listing(*models: str, status: int = 200) -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             """Disables the log."""
 
-    server = HTTPServer(("127.0.0.1", 0), Handler)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.server_port}"
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
+    with serve_http(Handler) as url:
+        yield url
 
 
 def test_sampling_is_left_to_the_server(caplog: pytest.LogCaptureFixture) -> None:

@@ -3,10 +3,9 @@
 import base64
 import json
 import logging
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
+from tests.http_server import serve_http
 
 Reply = tuple[int, Any]
 """Status and body of a response."""
@@ -64,12 +64,9 @@ def script() -> Iterator[Script]:
         def log_message(self, *_: Any) -> None:
             pass
 
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-    script.url = f"http://127.0.0.1:{server.server_port}/v1"
-    yield script
-    server.shutdown()
-    server.server_close()
+    with serve_http(Handler) as url:
+        script.url = f"{url}/v1"
+        yield script
 
 
 def sums(script: Script, folder: Path, **task: Any) -> dict[str, Any]:

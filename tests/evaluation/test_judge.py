@@ -2,9 +2,8 @@
 
 import json
 import re
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ServingError
+from tests.http_server import serve_http
 
 
 class Endpoint(BaseHTTPRequestHandler):
@@ -47,13 +47,10 @@ class Endpoint(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def url() -> Iterator[str]:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Endpoint)
     Endpoint.requests = []
     Endpoint.fails_after = 1000
-    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-    yield f"http://127.0.0.1:{server.server_port}/v1"
-    server.shutdown()
-    server.server_close()
+    with serve_http(Endpoint) as address:
+        yield f"{address}/v1"
 
 
 def _answers(path: Path, answers: list[str | None]) -> str:

@@ -1,9 +1,8 @@
 """`raylm evaluate` with models behind a server with OpenAI's API, and with a reward function."""
 
 import json
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ConfigError, RunDirError, ServingError
 from raylm.evaluation.served_model import generate_with_server
 from raylm.inference.result_log import ResultLog
+from tests.http_server import serve_http
 from tests.tiny import build_tiny_model
 
 SCORE = "def short(prompts, completions, limit):\n    return [float(len(c) <= n) for c, n in zip(completions, limit)]\n"
@@ -63,12 +63,9 @@ class Server(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Server)
     monkeypatch.setattr(Server, "requests", [])
-    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-    yield f"http://127.0.0.1:{server.server_port}/v1"
-    server.shutdown()
-    server.server_close()
+    with serve_http(Server) as address:
+        yield f"{address}/v1"
 
 
 @pytest.fixture

@@ -3,9 +3,8 @@
 import json
 import os
 import shutil
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import raylm
 from raylm.cli import main
 from raylm.config.load import dump_yaml
 from raylm.errors import ModelError
+from tests.http_server import serve_http
 from tests.training.support import Rows, make_config, run_in_process
 
 
@@ -86,16 +86,14 @@ class _Hub(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
-    files: dict[str, Any] = {}
-    server = ThreadingHTTPServer(("127.0.0.1", 0), type("Hub", (_Hub,), {"files": files}))
-    threading.Thread(target=server.serve_forever, daemon=True).start()
     from huggingface_hub import constants
 
-    monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+    files: dict[str, Any] = {}
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_TOKEN", "hf_test")
-    yield files
-    server.shutdown()
+    with serve_http(type("Hub", (_Hub,), {"files": files})) as url:
+        monkeypatch.setattr(constants, "ENDPOINT", url)
+        yield files
 
 
 def test_a_new_repository_is_private_and_has_the_files_of_the_model(run: Path, hub: dict[str, Any]) -> None:
