@@ -43,7 +43,7 @@ os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
 def pytest_configure() -> None:
     """Sets the variables that do not apply to benchmarks, which import this file."""
-    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # a slow test that needs the hub removes it
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
     startup = str(Path(__file__).with_name("startup"))
@@ -90,7 +90,8 @@ def root_log_level() -> Iterator[None]:
     """Restores the log level of the root logger. vLLM changes it on import, and later tests would see no log lines."""
     level = logging.root.level
     yield
-    logging.root.setLevel(level)
+    if logging.root.level != level:  # setting it clears every logger's cache
+        logging.root.setLevel(level)
 
 
 @pytest.fixture(scope="session")

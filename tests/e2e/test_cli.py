@@ -36,7 +36,7 @@ def run_here(capsys: pytest.CaptureFixture[str]) -> Run:
         capsys.readouterr()
         try:
             code = main(arguments)
-        except SystemExit as end:  # --help
+        except SystemExit as end:  # --help, or a usage error
             code = end.code
         return subprocess.CompletedProcess(arguments, code, *capsys.readouterr())
 
@@ -76,25 +76,25 @@ def test_version_and_help(run_here: Run) -> None:
     assert re.search(r"settings:.* criteria,", run_here("judge", "--help").stdout, re.DOTALL)
 
 
-def test_config_show_resolves_and_is_json_on_request(config: Path) -> None:
-    done = raylm("config", "show", str(config), "training.num_epochs=3", "--json")
+def test_config_show_resolves_and_is_json_on_request(config: Path, run_here: Run) -> None:
+    done = run_here("config", "show", str(config), "training.num_epochs=3", "--json")
     assert json.loads(done.stdout)["training"]["num_epochs"] == 3
-    assert "learning_rate: 2.0e-05" in raylm("config", "show", str(config)).stdout
+    assert "learning_rate: 2.0e-05" in run_here("config", "show", str(config)).stdout
 
 
-def test_a_users_fault_is_one_line_and_exit_code_2(config: Path) -> None:
+def test_a_users_fault_is_one_line_and_exit_code_2(config: Path, run_here: Run, tmp_path: Path) -> None:
     done = raylm("train", str(config), "optimizer.learnin_rate=1")
     assert done.returncode == 2
     assert done.stderr == (
         f"error: {config}: unknown key optimizer.learnin_rate. Did you mean optimizer.learning_rate?\n"
     )
-    assert raylm("train").returncode == 2
-    assert "unknown value 'trian'. Did you mean train?" in raylm("trian", str(config)).stderr
-    assert "unknown value 'checkpoints'" in raylm("checkpoints", "runs/a").stderr
-    assert "unrecognized arguments: --bogus" in raylm("config", "show", str(config), "--bogus").stderr
-    nested = raylm("config", "show", str(config), "--json", "data.train=[{path: a.json, wieght: 2}]")
+    assert run_here("train").returncode == 2
+    assert "unknown value 'trian'. Did you mean train?" in run_here("trian", str(config)).stderr
+    assert "unknown value 'checkpoints'" in run_here("checkpoints", "runs/a").stderr
+    assert "unrecognized arguments: --bogus" in run_here("config", "show", str(config), "--bogus").stderr
+    nested = run_here("config", "show", str(config), "--json", "data.train=[{path: a.json, wieght: 2}]")
     assert nested.stderr == f"error: {config}: unknown key data.train.0.wieght. Did you mean data.train.weight?\n"
-    absent = raylm("train", str(config), "data.train=absent.json")
+    absent = run_here("train", str(config), "data.train=absent.json", f"run.dir={tmp_path}/run")
     assert absent.returncode == 2
     assert absent.stderr.splitlines()[-1].startswith("error: absent.json: there is no such file or folder.")
 

@@ -13,6 +13,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
+from raylm.rollouts.agents.runner import inspect_agent
 from raylm.training.checks import check_run
 from tests.tiny import build_tiny_model
 
@@ -20,19 +21,29 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.name != "tasks.yaml")
 EXAMPLES.remove(ROOT / "examples/vision/sft.yaml")  # needs another model: tests/integration/test_vision.py
 EXAMPLES = [path for path in EXAMPLES if path.parent.name != "recipes"]  # see test_model_recipes.py
+TOOLS = ROOT / "examples/alignment/tools.yaml"
+
+
+def build_model(folder: Path, num_blocks: int) -> Path:
+    return build_tiny_model(
+        folder, num_hidden_layers=num_blocks, max_position_embeddings=1024, **{NEW_TOKENS_KEY: [300, 3]}
+    )
 
 
 @pytest.fixture(scope="module")
 def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("tiny") / "model"
-    return build_tiny_model(folder, max_position_embeddings=1024, **{NEW_TOKENS_KEY: [300, 3]})
+    """One block, because a plan traces every block several times."""
+    return build_model(tmp_path_factory.mktemp("tiny") / "model", num_blocks=1)
 
 
-@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [path for path in EXAMPLES if path != TOOLS], ids=lambda path: path.stem)
 def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
     overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
-    if load_config(TrainConfig, path).objective.teacher:
+    example = load_config(TrainConfig, path)
+    if example.training.method == "lisa":
+        overrides["model.path"] = str(build_model(tmp_path / "model", num_blocks=2))
+    if example.objective.teacher:
         overrides["objective.teacher"] = str(tiny)
     config = load_config(TrainConfig, path, overrides)
     if config.objective.is_online:
@@ -44,11 +55,18 @@ def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypa
     assert plan.trainable_parameters > 0
 
 
-def test_tools_need_a_template_that_shows_them(tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
+    tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(ROOT)
-    overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.template": "auto"}
+    overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
+    config = load_config(TrainConfig, TOOLS, overrides)
+    assert config.rollout
+    calculator = inspect_agent(config.rollout)  # the trial import takes seconds, so both checks share it
+    monkeypatch.setattr("raylm.rollouts.rewards.inspect_agent", lambda _: calculator)
+    check_run(config)
     with pytest.raises(ConfigError, match=r"has tools, but .* such as qwen3"):
-        check_run(load_config(TrainConfig, "examples/alignment/tools.yaml", overrides))
+        check_run(load_config(TrainConfig, TOOLS, overrides | {"data.template": "auto"}))
 
 
 def test_each_method_and_strategy_has_one() -> None:

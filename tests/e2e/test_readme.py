@@ -1,11 +1,13 @@
 """Commands in the documentation: their settings are valid together, their files and options exist."""
 
+import functools
 import re
 import shlex
+from collections.abc import Iterator
 
 import pytest
 
-from raylm.cli import parse
+from raylm.cli import entry, parse
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.config.train import TrainConfig
@@ -22,6 +24,15 @@ def _commands() -> list[tuple[str, str]]:
     return found
 
 
+@pytest.fixture(scope="module")
+def shared_parser() -> Iterator[None]:
+    """Builds the parser once instead of once per command."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(entry, "_build_parser", functools.cache(entry._build_parser))
+        yield
+
+
+@pytest.mark.usefixtures("shared_parser")
 @pytest.mark.parametrize(("page", "line"), _commands(), ids=lambda text: text[:60])
 def test_a_documented_command_is_valid(page: str, line: str) -> None:
     words = shlex.split(line, comments=True)[1:]

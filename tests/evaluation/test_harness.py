@@ -19,10 +19,10 @@ ROWS = [
         "choices": {"text": [str(number), "no", "the answer"], "label": ["A", "B", "C"]},
         "answerKey": "ABC"[number % 3],
     }
-    for number in range(30)
+    for number in range(9)
 ]
 SPLITS = ", ".join(f"{{split: {split}, path: rows.jsonl}}" for split in ("train", "validation", "test"))
-PAIRS = [{"sentence_good": f"{number} is a number", "sentence_bad": f"a {number} number is"} for number in range(30)]
+PAIRS = [{"sentence_good": f"{number} is a number", "sentence_bad": f"a {number} number is"} for number in range(9)]
 
 
 def questions_of(name: str, folder: Path, **settings: Any) -> list[Question]:

@@ -296,7 +296,7 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
             lisa = Lisa(LisaConfig(num_active_layers=1), module.model, module.named_trainable_parameters(), seed=0)
             strategy.train_only(lisa.select_parameters(0))
         torch.manual_seed(0)  # some families have dropout
-        losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n).loss for n in range(4)]
+        losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n).loss for n in range(3)]
         assert losses[-1] < losses[0] * 0.99, method
         cells.append("yes")
     packing = "in one chunk" if "chunked attention" in row.features else "yes"

@@ -27,7 +27,7 @@ from raylm.training.callbacks.reference import ReferenceLogProbs
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
 from tests.ranks import Ranks, train_rank
-from tests.training.support import PairRows, Rows, make_config, make_plan, read_checkpoint, run_in_process
+from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")
 ROWS = PairRows(12)
@@ -284,7 +284,7 @@ def test_a_custom_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, 
     def losses(name: str, *more: str) -> list[float]:
         config = make_config(tiny_model_dir, tmp_path / name, *settings, *more)
         rows = Rows()
-        lines = run_in_process(config, rows, evaluation=lambda: list(rows.stream(make_plan(config, rows), 1)))
+        lines = run_in_process(config, rows, evaluation=lambda: [rows.batch(range(4)), rows.batch(range(4, 8))])
         return [line[key] for line in lines for key in ("train/loss", "eval/loss") if key in line]
 
     expected = losses("sft")

@@ -28,7 +28,7 @@ from raylm.training.checks import check_before_start
 from raylm.training.export import export_checkpoint
 from raylm.training.resolve import resolve
 from tests.tiny import CHATML
-from tests.training.support import PairRows, make_config, run_in_process
+from tests.training.support import ONE_PASS, PairRows, make_config, run_in_process
 
 CPU = torch.device("cpu")
 ROWS = PairRows(12)
@@ -76,7 +76,7 @@ def test_an_exported_reward_model_has_the_scores_of_the_trained_one(
 ) -> None:
     settings = ["objective.name=reward", f"training.method={method}", "export.dtype=fp32", "training.num_epochs=4"]
     settings += ["lisa.num_active_layers=1"] if method == "lisa" else []
-    config = make_config(tiny_model_dir, tmp_path / "run", *settings)
+    config = make_config(tiny_model_dir, tmp_path / "run", ONE_PASS, *settings)
     lines = run_in_process(config, ROWS)
     assert lines[-1]["train/accuracy"] > 0.7
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]

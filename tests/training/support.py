@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
+import pytest
 import torch
 
 from raylm.config.load import load_config
@@ -28,6 +29,8 @@ from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 
 CPU = torch.device("cpu")
+ONE_PASS = "training.micro_batch_size=4"
+"""Computes each step of `make_config` in one pass instead of four, which is faster. Only for a single rank."""
 
 
 def find_sequences(order: BatchOrder, step: int, position: int, size: int = 1) -> tuple[int, np.ndarray]:
@@ -155,7 +158,9 @@ def run_in_process(
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
         data = WorkerData(train, evaluation, rows.missing, rollouts, report=report)
-        run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
+            run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
     except Killed:
         pass
     finally:

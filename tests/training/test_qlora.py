@@ -24,7 +24,7 @@ from raylm.training.checks import check_before_start
 from raylm.training.resolve import resolve
 from raylm.weights.merge import run_merge
 from tests.conftest import PAIRS
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()
 CPU = torch.device("cpu")
@@ -48,7 +48,7 @@ def test_the_run_is_that_of_lora_over_dequantized_weights(tiny_model_dir: Path, 
     for number, (model, method) in enumerate(
         [(tiny_model_dir, "qlora"), (tmp_path / "dequantized", "lora"), (tiny_model_dir, "lora")]
     ):
-        config = make_config(model, tmp_path / str(number), f"training.method={method}", "lora.rank=4")
+        config = make_config(model, tmp_path / str(number), f"training.method={method}", "lora.rank=4", ONE_PASS)
         curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, ROWS)])
     np.testing.assert_allclose(curves[0], curves[1], rtol=1e-5)
     assert np.abs(np.subtract(curves[0], curves[2])).max() > 3e-3, "not the plain weights"
@@ -56,7 +56,7 @@ def test_the_run_is_that_of_lora_over_dequantized_weights(tiny_model_dir: Path, 
 
 def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["training.method=qlora", "lora.rank=4", "lora.alpha=8", "export.enabled=true", "export.dtype=fp32"]
-    run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS)
+    run_in_process(make_config(tiny_model_dir, tmp_path, ONE_PASS, *settings), ROWS)
     newest = find_newest_checkpoint(tmp_path / "checkpoints")
     assert newest is not None
     state = read_checkpoint(newest)
@@ -81,7 +81,7 @@ def test_adapter_and_export_are_on_the_base_as_it_is_stored(tiny_model_dir: Path
 
 def test_dora_and_gradient_checkpointing_go_with_it(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["training.method=qlora", "lora.use_dora=true", "training.gradient_checkpointing=true"]
-    lines = run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS)
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, ONE_PASS, *settings), ROWS)
     assert lines[-1]["train/loss"] < lines[0]["train/loss"]
 
 
@@ -108,7 +108,7 @@ def test_a_base_with_4_bit_weights_is_trained_as_it_is_and_exports_an_adapter(
     stored = AutoModelForCausalLM.from_pretrained(tiny_model_dir, quantization_config=options, dtype=torch.float32)
     stored.save_pretrained(tmp_path / "base")
     load_tokenizer(str(tiny_model_dir)).save_pretrained(tmp_path / "base")
-    settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4"]
+    settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4", ONE_PASS]
     with pytest.raises(ModelError, match=r"is quantized \(bitsandbytes\).* training.method=qlora"):
         check_before_start(
             resolve(make_config(tmp_path / "base", tmp_path / "lora", "training.method=lora", *settings))

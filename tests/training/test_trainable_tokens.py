@@ -22,7 +22,15 @@ from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.run import run_training
 from tests.tiny import build_tiny_model
-from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
+from tests.training.support import (
+    ONE_PASS,
+    Rows,
+    find_sequences,
+    make_config,
+    make_plan,
+    read_checkpoint,
+    run_in_process,
+)
 
 CPU = torch.device("cpu")
 EMBEDDING = "model.embed_tokens.weight"
@@ -48,7 +56,7 @@ def rows_with_new_tokens(model: Path) -> Rows:
 
 def _config(model: Path, run: Path, method: str, *more: str) -> TrainConfig:
     options = ("optimizer.weight_decay=0.5", "export.enabled=true", "export.dtype=fp32", f"training.method={method}")
-    return make_config(model, run, *options, *more)
+    return make_config(model, run, ONE_PASS, *options, *more)
 
 
 def _weights(folder: Path) -> dict[str, torch.Tensor]:
@@ -91,7 +99,8 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
     model = extended_model(tmp_path, tied=tied)
     run = tmp_path / "run"
     rows = rows_with_new_tokens(model)
-    config = _config(model, run, "trainable_tokens", "training.max_steps=2", "schedule.name=constant")
+    settings = ["training.max_steps=2", "training.micro_batch_size=1", "schedule.name=constant"]
+    config = _config(model, run, "trainable_tokens", *settings)
     run_in_process(config, rows)
     plan = make_plan(config, rows)
     reference = AutoModelForCausalLM.from_pretrained(model)

@@ -111,6 +111,7 @@ def test_refused_credentials(bucket: Any, s3_server: str, monkeypatch: pytest.Mo
 
 
 def test_an_endpoint_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     message = stopped_by("s3://data/a.jsonl")
     assert message.startswith("s3://data/a.jsonl: cannot be listed: ")

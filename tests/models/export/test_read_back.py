@@ -27,9 +27,10 @@ from raylm.serving.verify import find_probes
 from raylm.training import export
 from raylm.utils.placement import Node
 from tests.gentle import GENTLE, LORA, build_bf16_model, load, train_and_export
-from tests.training.support import read_checkpoint
+from tests.training.support import ONE_PASS, read_checkpoint
 
-FULL = ("training.method=full", "optimizer.weight_decay=0")
+FULL = ("training.method=full", "optimizer.weight_decay=0", ONE_PASS)
+ONE_STEP = "training.max_steps=1"
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +40,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def gentle(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, GENTLE)
+    return train_and_export(base, tmp_path_factory.mktemp("runs") / "gentle", *LORA, ONE_PASS, GENTLE)
 
 
 def read(folder: Path, name: str = "verify.json") -> Any:
@@ -87,7 +88,7 @@ def test_auto_writes_the_smallest_type_that_keeps_the_change(
 def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
     base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run = train_and_export(base, tmp_path, *LORA, GENTLE, "export.dtype=bf16")
+    run = train_and_export(base, tmp_path, *LORA, ONE_PASS, GENTLE, "export.dtype=bf16")
     probe = read(run / "export")
     models = {"trained": with_adapter(base, run), "base": load(base), "written": load(run / "export")}
     for key, model in models.items():
@@ -156,7 +157,7 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
 
 
 def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    save = str(train_and_export(base, tmp_path, *LORA, "optimizer.learning_rate=3e-6") / "export")
+    save = str(train_and_export(base, tmp_path, *LORA, ONE_PASS, "optimizer.learning_rate=3e-6") / "export")
     words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
     assert words[words.index("--dtype") + 1] == "float32"
     gpu = [Node({"CPU": 4, "GPU": 1})]
@@ -188,7 +189,7 @@ def test_a_server_with_another_chat_template_is_announced(
 def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(
     base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run = train_and_export(base, tmp_path / "run", *LORA, "data.system=hello world")
+    run = train_and_export(base, tmp_path / "run", *LORA, ONE_STEP, "data.system=hello world")
     raylm.merge_adapter(run / "adapter", tmp_path / "merged")
     raylm.quantize(run, tmp_path / "int8", "int8")
     for folder in (run / "export", run / "adapter", tmp_path / "merged", tmp_path / "int8"):
@@ -222,7 +223,7 @@ def test_adapters_of_which_none_fits_the_model_stop_the_server(gentle: Path, tmp
 
 def test_an_adapter_that_is_refused_is_not_planned(base: Path, gentle: Path, tmp_path: Path) -> None:
     """A replica does not start if a planned adapter belongs to another model."""
-    other = train_and_export(build_bf16_model(tmp_path / "base", hidden_size=64), tmp_path / "run", *LORA)
+    other = train_and_export(build_bf16_model(tmp_path / "base", hidden_size=64), tmp_path / "run", *LORA, ONE_STEP)
     shutil.copytree(gentle / "adapter", tmp_path / "root/fits")
     shutil.copytree(other / "adapter", tmp_path / "root/foreign")
     plan = plan_server(ServeConfig(model=str(base), name="m", adapters=str(tmp_path / "root")), [Node({"CPU": 4})])
@@ -235,12 +236,12 @@ def test_verify_sends_no_token_that_the_model_lacks(base: Path, tmp_path: Path) 
     tokenizer = AutoTokenizer.from_pretrained(base)
     tokenizer.add_tokens([f"<extra_{number}>" for number in range(len(tokenizer), num_rows + 1)])
     tokenizer.save_pretrained(model)
-    run = train_and_export(model, tmp_path / "run", *LORA)
+    run = train_and_export(model, tmp_path / "run", *LORA, ONE_STEP)
     assert max(read(run / "export")["encodings"][0]["ids"]) == num_rows - 1
 
 
 def test_a_continued_adapter_is_the_start_of_the_training(base: Path, gentle: Path, tmp_path: Path) -> None:
-    run = train_and_export(base, tmp_path, "training.method=lora", f"lora.adapter={gentle / 'adapter'}")
+    run = train_and_export(base, tmp_path, "training.method=lora", f"lora.adapter={gentle / 'adapter'}", ONE_STEP)
     assert not read(gentle / "export")["start"]
     for folder in ("adapter", "export"):
         np.testing.assert_allclose(read(run / folder)["start"], read(gentle / "adapter")["trained"], atol=3e-5)
@@ -337,7 +338,7 @@ def test_other_architectures_are_read_back(
     torch.manual_seed(0)
     AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(tmp_path / "base")
     AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
-    run = train_and_export(tmp_path / "base", tmp_path / "run", *settings, "optimizer.learning_rate=2e-5")
+    run = train_and_export(tmp_path / "base", tmp_path / "run", *settings, ONE_PASS, "optimizer.learning_rate=2e-5")
     assert [
         record.message
         for record in caplog.records

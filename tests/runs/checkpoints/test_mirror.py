@@ -167,6 +167,7 @@ def test_a_finished_run_copies_the_checkpoint_that_its_storage_missed(
                 yield batch
 
     monkeypatch.setattr(mirror_module, "ATTEMPTS", 1)
+    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://{}:{}".format(*server.get_host_and_port()))
     config = _config(tiny_model_dir, tmp_path / "run", "s3://data/a", "training.max_steps=4")
     with pytest.raises(CheckpointError, match=r"does not hold the newest checkpoint: .*is stored in .*step-00000004"):

@@ -205,7 +205,7 @@ def test_no_secret_is_written(
         EventsWriter(run_dir).write("done")
     write_run_report(run_dir)
     assert len(wandb_history(run_dir)) == 3
-    monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 2.0)
+    monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 1.0)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://me:{SECRET}@127.0.0.1:9")
     fails = make_run(run_dir, "metrics.report_to=[mlflow, wandb]", "training.resume=auto", "metrics.project=other")

@@ -88,7 +88,7 @@ def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_di
     first, second = plan.steps_per_epoch
 
     def run(**options: Any) -> list[int]:
-        lines = run_in_process(config, ROWS, evaluation=lambda: list(ROWS.stream(plan, 1)), **options)
+        lines = run_in_process(config, ROWS, evaluation=lambda: [ROWS.batch(range(2))], **options)
         return [line["step"] for line in lines if "eval/loss" in line]
 
     expected = [-(-first // 2), first, first + -(-second // 2), first + second]
@@ -138,7 +138,7 @@ def test_an_evaluation_before_the_first_step_changes_no_step(
 ) -> None:
     def run(name: str, *more: str) -> list[dict[str, Any]]:
         config = make_config(tiny_model_dir, tmp_path / name, *STARTS, *settings, *more)
-        return run_in_process(config, ROWS, evaluation=lambda: list(ROWS.stream(make_plan(config, ROWS), 1)))
+        return run_in_process(config, ROWS, evaluation=lambda: [ROWS.batch(range(24))])
 
     lines = run("with")
     without = run("without", "training.eval_on_start=false")

@@ -22,7 +22,7 @@ from raylm.training.step import train_step
 from raylm.training.strategies.registry import get_strategy_class
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process, whole_state
+from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process, whole_state
 
 ROWS = Rows(60)
 OUTSIDE = {"model.embed_tokens.weight", "model.norm.weight"}  # the head is tied
@@ -150,8 +150,8 @@ def _state(run_dir: Path) -> dict[str, torch.Tensor]:
 
 
 def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, tmp_path: Path) -> None:
-    full = run_in_process(make_config(deep_model, tmp_path / "full"), ROWS)
-    options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2"]
+    full = run_in_process(make_config(deep_model, tmp_path / "full", ONE_PASS), ROWS)
+    options = ["training.method=lisa", "lisa.num_active_layers=5", "lisa.interval_steps=2", ONE_PASS]
     lisa = run_in_process(make_config(deep_model, tmp_path / "lisa", *options), ROWS)
     assert _curve(lisa) == _curve(full)
     expected = _state(tmp_path / "full")
@@ -164,7 +164,7 @@ def test_all_blocks_at_once_are_full_fine_tuning_bit_for_bit(deep_model: Path, t
 def test_resuming_within_an_interval_equals_the_uninterrupted_run(
     small_model: Path, tmp_path: Path, killed_at: int
 ) -> None:
-    options = ["training.method=lisa", "lisa.interval_steps=3"]
+    options = ["training.method=lisa", "lisa.interval_steps=3", ONE_PASS]
     options += ["checkpoint.interval_steps=1", "checkpoint.keep_last=99"]
     whole = run_in_process(make_config(small_model, tmp_path / "whole", *options), ROWS)
     config = make_config(small_model, tmp_path / "cut", *options)

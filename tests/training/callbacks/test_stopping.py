@@ -38,6 +38,7 @@ from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
 ROWS = Rows(60)
+HELD_OUT = Rows(8, seed=1)
 
 
 def _steps(run_dir: Path) -> list[int]:
@@ -191,7 +192,7 @@ STOPS_EARLY = (
 )
 def test_early_stopping_exports_the_best_weights(tiny_model_dir: Path, tmp_path: Path, settings: list[str]) -> None:
     config = make_config(tiny_model_dir, tmp_path, *STOPS_EARLY, *settings)
-    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, ROWS)))
+    lines = run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(8))])
     _check_best_is_exported(tmp_path, lines, exact=config.training.method != "qlora")
 
 
@@ -201,7 +202,7 @@ def _check_best_is_exported(run_dir: Path, lines: list[dict[str, Any]], *, exact
     assert best < max(scores), "the last weights are the best: nothing is tested"
     assert (run_dir / "exported_step.txt").read_text() == str(best)
     if exact:  # qlora evaluates on 4-bit weights and exports on the full ones
-        assert _loss(run_dir / "export", ROWS) == pytest.approx(scores[best], rel=1e-4)
+        assert _loss(run_dir / "export", HELD_OUT) == pytest.approx(scores[best], rel=1e-4)
 
 
 def _stream(config: TrainConfig, rows: Rows) -> Iterator[Any]:
@@ -250,14 +251,14 @@ def test_the_best_weights_of_a_sharded_run_are_exported(pool: Ranks, tiny_model_
 def test_any_checkpoint_can_be_exported_afterwards(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = [*STOPS_EARLY, "export.enabled=false", "checkpoint.keep_last=9", "checkpoint.interval_steps=1"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
-    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, ROWS)))
+    lines = run_in_process(config, ROWS, evaluation=lambda: [HELD_OUT.batch(range(8))])
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     scores = {line["step"]: line["eval/loss"] for line in lines if "eval/loss" in line}
     best = min(scores, key=lambda step: scores[step])
     for asked, step in ((None, best), ("best", best), ("last", max(scores)), (1, 1)):
         result = raylm.export(tmp_path, asked)
         assert (result.step, result.adapter_dir) == (step, None)
-        assert _loss(Path(result.export_dir), ROWS) == pytest.approx(scores[step], rel=1e-4)
+        assert _loss(Path(result.export_dir), HELD_OUT) == pytest.approx(scores[step], rel=1e-4)
     with pytest.raises(CheckpointError, match=r"has no checkpoint of step 77\. Steps with a checkpoint: 1, 2"):
         raylm.export(tmp_path, 77)
 

@@ -45,13 +45,19 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_tiny_model(tmp_path_factory.mktemp("planned") / "model", **SIZES)
 
 
+@pytest.fixture(scope="module")
+def one_block(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The default model, because a plan traces every block several times."""
+    return build_tiny_model(tmp_path_factory.mktemp("planned") / "model", **{**SIZES, "num_hidden_layers": 1})
+
+
 @pytest.fixture
-def make_plan(model: Path, write_dataset: Any, tmp_path: Path) -> Any:
+def make_plan(one_block: Path, write_dataset: Any, tmp_path: Path) -> Any:
     data = write_dataset(PAIRS)
 
     def make(*overrides: str, **options: Any) -> Plan:
         base = {
-            "model": {"path": str(model)},
+            "model": {"path": str(one_block)},
             "data": {"train": str(data), "max_seq_len": 256, "loss_on": "all", "cache": False},
             "run": {"dir": str(tmp_path / "run")},
             "training": {"global_batch_size": 1, "precision": "fp32"},
@@ -59,6 +65,20 @@ def make_plan(model: Path, write_dataset: Any, tmp_path: Path) -> Any:
         return raylm.plan(base, list(overrides), tokens_per_second=100.0, **options)
 
     return make
+
+
+@pytest.fixture
+def plan_three_blocks(make_plan: Any, model: Path) -> Any:
+    return partial(make_plan, f"model.path={model}")
+
+
+@pytest.fixture
+def large_micro_batch(tmp_path: Path) -> list[str]:
+    """Block inputs outweigh the gradients here, so offloading lowers the peak. A few long sequences are much faster to
+    trace than many short ones."""
+    data = tmp_path / "long.jsonl"
+    data.write_text(json.dumps({"text": "x" * 500}))
+    return [f"data.train={data}", "data.max_seq_len=512", "training.micro_batch_size=8", "training.global_batch_size=8"]
 
 
 def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, int]:
@@ -103,9 +123,9 @@ def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, i
     ids=lambda value: " ".join(value) if isinstance(value, list) else str(value),
 )
 def test_planned_bytes_are_those_of_a_step(
-    model: Path, make_plan: Any, overrides: list[str], accumulation: int
+    model: Path, plan_three_blocks: Any, overrides: list[str], accumulation: int
 ) -> None:
-    plan = make_plan(*overrides, f"training.global_batch_size={accumulation}")
+    plan = plan_three_blocks(*overrides, f"training.global_batch_size={accumulation}")
     held, highest = _steps(model, overrides, accumulation)
     row = plan.chosen
     assert row.weights + row.gradients + row.optimizer == pytest.approx(held, rel=0.005)
@@ -151,9 +171,9 @@ def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:
     assert other.activations < one.activations
 
 
-def test_sharing_divides_what_is_held(make_plan: Any) -> None:
+def test_sharing_divides_what_is_held(plan_three_blocks: Any) -> None:
     """Exactly as ZeRO defines its stages: optimizer state, gradients too, weights too."""
-    rows = {row.name: row for row in make_plan("cluster.num_workers=2", "training.global_batch_size=2").memory}
+    rows = {row.name: row for row in plan_three_blocks("cluster.num_workers=2", "training.global_batch_size=2").memory}
     single = rows["single"]
     assert (single.workers, rows["ddp"].workers) == (1, 2)
     assert rows["ddp"].communication == 0  # gradients lie in the buckets that are exchanged
@@ -185,26 +205,30 @@ def test_a_choice_that_the_table_lacks_gets_a_row(make_plan: Any) -> None:
     assert make_plan("training.strategy=deepspeed", "deepspeed.stage=0").chosen.name == "ddp"
 
 
-def test_lisa_holds_the_state_of_what_learns(make_plan: Any) -> None:
-    lisa = make_plan("training.method=lisa", "lisa.num_active_layers=1")
-    full = make_plan()
+def test_lisa_holds_the_state_of_what_learns(plan_three_blocks: Any) -> None:
+    lisa = plan_three_blocks("training.method=lisa", "lisa.num_active_layers=1")
+    full = plan_three_blocks()
     block = (full.trainable_parameters - 320 * 128) / SIZES["num_hidden_layers"]
     assert lisa.trainable_parameters == full.trainable_parameters
     assert full.chosen.optimizer - lisa.chosen.optimizer == pytest.approx(2 * block * 8, rel=0.02)
 
 
-def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(make_plan: Any, tmp_path: Path) -> None:
+def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(
+    plan_three_blocks: Any, tmp_path: Path
+) -> None:
     """With eight tokens and few gathered weights, the update is the peak."""
     short = tmp_path / "short.jsonl"
     short.write_text('{"text": "yes"}\n')
     small = "max_reuse_distance: 0, reduce_bucket_size: 1000"
     settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", f"data.train={short}"]
-    plan = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
+    plan = plan_three_blocks(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
     single = next(row for row in plan.memory if row.name == "single")
     zero = plan.chosen
     assert zero.gradients == zero.weights + (zero.weights - single.gradients)
     assert zero.peak == zero.weights + zero.gradients + zero.optimizer + 4 * 1000 + zero.weights
-    in_parts = make_plan(*settings, f"deepspeed.config={{zero_optimization: {{{small}, sub_group_size: 0}}}}").chosen
+    in_parts = plan_three_blocks(
+        *settings, f"deepspeed.config={{zero_optimization: {{{small}, sub_group_size: 0}}}}"
+    ).chosen
     assert in_parts.peak < zero.peak
 
 
@@ -276,25 +300,29 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
-def test_a_plan_for_gpus_advises_on_checkpointing(make_plan: Any, tmp_path: Path) -> None:
-    settings = ["cluster.use_gpu=true", *LARGE_MICRO_BATCH]
-    roomy = make_plan(*settings, memory_gib=80)
+def test_a_plan_for_gpus_advises_on_checkpointing(
+    plan_three_blocks: Any, large_micro_batch: list[str], tmp_path: Path
+) -> None:
+    settings = ["cluster.use_gpu=true", *large_micro_batch]
+    roomy = plan_three_blocks(*settings, memory_gib=80)
     assert "checkpointing   true" in format_plan(roomy)
     assert format_plan(roomy)[-1].startswith("training.gradient_checkpointing=false is faster and also fits")
-    assert not make_plan(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
+    assert not plan_three_blocks(*settings, "model.attention=eager", memory_gib=80).checkpointing_advice
     windowed = build_tiny_model(tmp_path / "windowed", sliding_window=16)
-    assert not make_plan(*settings, f"model.path={windowed}", memory_gib=80).checkpointing_advice
+    assert not plan_three_blocks(*settings, f"model.path={windowed}", memory_gib=80).checkpointing_advice
     peak_gib = roomy.chosen.peak / 2**30
-    assert not make_plan(*settings, memory_gib=1.2 * peak_gib).checkpointing_advice
-    tight = make_plan(*settings, memory_gib=0.99 * peak_gib)
+    assert not plan_three_blocks(*settings, memory_gib=1.2 * peak_gib).checkpointing_advice
+    tight = plan_three_blocks(*settings, memory_gib=0.99 * peak_gib)
     assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=offload would fit")
-    assert make_plan(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits
+    assert plan_three_blocks(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits
 
 
-def test_a_plan_for_cpus_advises_checkpointing_only_if_memory_is_tight(make_plan: Any) -> None:
-    roomy = make_plan(*LARGE_MICRO_BATCH, memory_gib=80)
+def test_a_plan_for_cpus_advises_checkpointing_only_if_memory_is_tight(
+    plan_three_blocks: Any, large_micro_batch: list[str]
+) -> None:
+    roomy = plan_three_blocks(*large_micro_batch, memory_gib=80)
     assert (roomy.gradient_checkpointing, roomy.checkpointing_advice) == (False, "")
-    tight = make_plan(*LARGE_MICRO_BATCH, memory_gib=(PROCESS_BYTES + roomy.chosen.peak) / 2**30)
+    tight = plan_three_blocks(*large_micro_batch, memory_gib=(PROCESS_BYTES + roomy.chosen.peak) / 2**30)
     assert tight.checkpointing_advice.startswith("training.gradient_checkpointing=true would fit")
 
 
@@ -384,18 +412,16 @@ def test_plans_leave_out_what_an_optimizer_is_refused_with(make_plan: Any) -> No
         make_plan(*free, "training.strategy=deepspeed")
 
 
-def test_state_that_one_rank_owns_is_planned_by_owner(make_plan: Any) -> None:
+def test_state_that_one_rank_owns_is_planned_by_owner(plan_three_blocks: Any) -> None:
     """Muon keeps one number for a matrix of a block, two elsewhere; whole tensors go to ranks."""
-    rows = {row.name: row for row in make_plan("optimizer.name=muon", "cluster.num_workers=2", *BATCH).memory}
-    adamw = make_plan(*BATCH).chosen.optimizer
+    rows = {row.name: row for row in plan_three_blocks("optimizer.name=muon", "cluster.num_workers=2", *BATCH).memory}
+    adamw = plan_three_blocks(*BATCH).chosen.optimizer
     single = rows["single"].optimizer
     assert adamw / 2 < single < adamw
     assert single / 2 <= rows["fsdp"].optimizer < 0.75 * single
     assert rows["deepspeed stage=3"].optimizer == rows["fsdp"].optimizer
 
 
-LARGE_MICRO_BATCH = ["data.max_seq_len=512", "training.micro_batch_size=8", "training.global_batch_size=8"]
-"""Block inputs outweigh the gradients here, so offloading lowers the peak."""
 BATCH = ("training.global_batch_size=2",)
 
 
@@ -413,7 +439,7 @@ def test_quantised_weights_and_averages_are_counted(model: Path, make_plan: Any)
         state = getattr(parameter, "quant_state", None)
         if state is not None:
             held += sum(t.numel() * t.element_size() for t in (state.absmax, state.state2.absmax))
-    quantised = make_plan("training.method=qlora")
+    quantised = make_plan("training.method=qlora", f"model.path={model}")
     assert quantised.chosen.weights == pytest.approx(held, rel=0.02)
     assert not any(row.name.startswith("deepspeed") for row in quantised.memory)
     plain = make_plan().chosen

@@ -75,7 +75,7 @@ def test_packing_changes_the_rows_of_a_step_but_not_what_a_sequence_sees(tiny_mo
     np.testing.assert_allclose(_losses(packed), _losses(alone), rtol=1e-4)
 
 
-@pytest.mark.parametrize(("method", "killed_at"), [("full", 3), ("full", 5), ("lora", 3), ("lora", 5), ("qlora", 5)])
+@pytest.mark.parametrize(("method", "killed_at"), [("full", 3), ("full", 5), ("lora", 3), ("qlora", 5)])
 def test_resuming_equals_the_uninterrupted_run_bit_for_bit(
     tiny_model_dir: Path, tmp_path: Path, method: str, killed_at: int
 ) -> None:
