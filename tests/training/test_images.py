@@ -9,6 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from PIL import Image
+from transformers import AutoModelForImageTextToText, AutoProcessor
 
 import raylm
 from examples.vision.tiny import write_data
@@ -19,12 +21,14 @@ from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
 from tests.published import Published
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
+from tests.vllm_programs import VllmPrograms
 
 
 @cache
@@ -206,3 +210,49 @@ def test_with_a_blank_image_gradients_have_the_order_of_a_batch_with_images(
     assert not any(
         parameter.grad.any() for name, parameter in module.named_trainable_parameters() if "vision_model" in name
     )
+
+
+ASK_VLLM = """
+import json, sys
+from vllm import SamplingParams
+from raylm.data.formats.images import as_data_url
+from raylm.engines.vllm_engine import load_engine
+
+model, image, question = sys.argv[1:]
+engine = load_engine(model, dtype="float32", max_model_len=128, seed=0, use_gpu=False)
+parts = [{"type": "image_url", "image_url": {"url": as_data_url(image)}}, {"type": "text", "text": question}]
+params = SamplingParams(temperature=0, max_tokens=4, logprobs=0, ignore_eos=True)
+[output] = engine.chat([{"role": "user", "content": parts}], params, use_tqdm=False)
+[completion] = output.outputs
+log_probs = [position[token].logprob for token, position in zip(completion.token_ids, completion.logprobs)]
+print("RESULT", json.dumps([list(completion.token_ids), log_probs]))
+"""
+
+
+@pytest.mark.slow
+def test_vllm_and_transformers_agree_on_a_trained_export(
+    vision_model_dir: Path, rows: PictureRows, vllm: VllmPrograms, tmp_path: Path
+) -> None:
+    settings = ("training.vision_tower=true", "training.max_steps=2", "optimizer.learning_rate=1e-3")
+    run_in_process(make_config(vision_model_dir, tmp_path / "run", *settings, "export.enabled=true"), rows)
+    export = tmp_path / "run/export"
+    question = "What color is this?"
+    Image.new("RGB", (32, 32), "red").save(tmp_path / "red.png")
+    variables = make_engine_environment(1.0, {}, use_gpu=False)
+    log = vllm.run(ASK_VLLM, tmp_path, str(export), str(tmp_path / "red.png"), question, **variables)
+    tokens, log_probs = json.loads(log.rpartition("RESULT ")[2].splitlines()[0])
+
+    def score_with_transformers(folder: Path, color: str) -> list[float]:
+        model = AutoModelForImageTextToText.from_pretrained(folder, dtype=torch.float32)
+        processor = AutoProcessor.from_pretrained(folder)
+        parts = [{"type": "image"}, {"type": "text", "text": question}]
+        text = processor.apply_chat_template([{"role": "user", "content": parts}], add_generation_prompt=True)
+        inputs = processor(text=[text], images=[[Image.new("RGB", (32, 32), color)]], return_tensors="pt")
+        ids = torch.cat([inputs["input_ids"], torch.tensor([tokens[:-1]])], dim=1)
+        logits = model(ids, pixel_values=inputs["pixel_values"]).logits[0, -len(tokens) :]
+        return logits.log_softmax(-1)[range(len(tokens)), tokens].tolist()
+
+    served = pytest.approx(log_probs, abs=1e-4)
+    assert score_with_transformers(export, "red") == served
+    assert score_with_transformers(export, "blue") != served
+    assert score_with_transformers(vision_model_dir, "red") != served
