@@ -109,7 +109,9 @@ NEEDS_AVX512 = pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="
     ("family", "kind", "dtype"),
     [
         ("smolvlm", "int8", "auto"),
+        ("llama", "int8", "float32"),
         pytest.param("llama", "int4", "auto", marks=NEEDS_AVX512),
+        pytest.param("smolvlm", "fp8", "auto", marks=NEEDS_AVX512),
         pytest.param("llama", "fp8", "float32", marks=NEEDS_AVX512),
     ],
 )
@@ -132,7 +134,8 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     read_back = load_for_sharding(ModelConfig(path=str(folder)), torch.device("cpu"), precision="fp32")
     gaps = (torch.tensor(found) - torch.tensor(compute_probe_log_probs(read_back, [list(range(20, 50))]))).abs()
-    assert gaps.mean() < 0.05  # both round the inputs too
+    # Both round the inputs too. FP8 has so few values that the noise of bf16 often decides which one an input gets.
+    assert gaps.mean() < (0.15 if (kind, dtype) == ("fp8", "auto") else 0.05)
 
 
 def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
