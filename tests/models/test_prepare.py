@@ -1,6 +1,7 @@
 """Gradient checkpointing and compilation do not change the results."""
 
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,9 @@ from raylm.models.prepare import compile_blocks, prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.method_checks import check_compiler
+from tests.published import build_published
 from tests.tiny import build_tiny_model
-from tests.training.support import make_config
+from tests.training.support import Rows, make_config, run_in_process
 
 CPU = torch.device("cpu")
 
@@ -98,6 +100,29 @@ def test_compiled_blocks_compute_the_same_and_serve_all_lengths(deep_model: Path
         module.named_trainable_parameters(), plain.named_trainable_parameters(), strict=True
     ):
         torch.testing.assert_close(one.grad, other.grad, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error:Error detected in")
+@pytest.mark.parametrize("method", ["lora", "lisa"])
+def test_compiling_does_not_change_a_run(
+    method: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """LoRA adapts both linear layers and experts. aot_eager traces the backward pass too, but compiles no C++."""
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
+    settings = [f"training.method={method}", "training.max_steps=4"]
+    if method == "lora":
+        sizes = {"n_routed_experts": 8, "num_experts_per_tok": 2, "num_hidden_layers": 2}
+        model = build_published("glm4_moe", tmp_path / "base", **sizes)
+        settings += ["lora.rank=4", "lora.expert_rank=2", "lora.dropout=0"]
+    else:
+        model = tiny_model_dir
+        settings += ["lisa.num_active_layers=1", "lisa.interval_steps=1", "training.gradient_checkpointing=2"]
+    curves = []
+    for compiles in ("false", "true"):
+        config = make_config(model, tmp_path / compiles, *settings, f"training.compile={compiles}")
+        curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, Rows())])
+    np.testing.assert_allclose(curves[1], curves[0], rtol=1e-5)
 
 
 def test_compilation_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_path: Path) -> None:
