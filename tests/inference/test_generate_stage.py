@@ -15,6 +15,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.sources.readers import read_rows
 from raylm.data.sources.resolve import list_files
 from raylm.engines.vllm_engine import derive_seed
+from raylm.errors import DataError
 from raylm.inference.batches import split_into_batches
 from raylm.inference.generate_stage import BatchGenerator
 from raylm.models.tokenizer import load_tokenizer
@@ -122,15 +123,35 @@ def test_a_template_that_fails_on_a_row_fails_that_row(tmp_path: Path, template:
     assert (fine["completion"], fine["prompt_tokens"]) == ("yes", len(tokenizer("who are you?")["input_ids"]))
 
 
-def test_completions_that_the_context_cuts_off_are_one_warning(
-    tmp_path: Path, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.fixture
+def without_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs `raylm.generate` in this process, with one row per batch."""
+
     def generate_batches(config: GenerateConfig, folder: str, files: Any, result_log: Any) -> Iterator[Any]:
         generator = BatchGenerator(Loop(finish_reason="length"), config, load_tokenizer(folder), files)  # type: ignore[arg-type]
-        yield from map(generator.generate, split_into_batches(read_rows(files[0].path), 0, (), 1))
+        finished = result_log.list_finished_ranges(0)
+        yield from map(generator.generate, split_into_batches(read_rows(files[0].path), 0, finished, 1))
 
     monkeypatch.setattr("raylm.inference.generate._generate_batches", generate_batches)
     monkeypatch.setattr("raylm.inference.generate.connect_to_ray", lambda *_, **__: nullcontext())
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_on_error_stop_ends_at_the_first_bad_row_and_can_resume(tmp_path: Path, tiny_model_dir: Path) -> None:
+    (tmp_path / "a.jsonl").write_text(row() * 2 + "{broken\n" + row())
+    output = tmp_path / "out.jsonl"
+    config = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl"), "output": str(output), "max_tokens": 1}
+    with pytest.raises(DataError, match=r"a\.jsonl: line 3: .*not valid JSON"):
+        raylm.generate({**config, "on_error": "stop"})
+    assert not output.exists()
+    result = raylm.generate({**config, "on_error": "keep"})
+    assert (result.resumed, result.prompts, result.failed) == (2, 4, {"malformed": 1})
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_completions_that_the_context_cuts_off_are_one_warning(
+    tmp_path: Path, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "a.jsonl").write_text(row() * 3)
     given = {"model": str(tiny_model_dir), "data": str(tmp_path / "a.jsonl")}
     for max_tokens, warnings in ((1, 0), (4, 1)):
