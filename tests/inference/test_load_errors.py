@@ -1,0 +1,40 @@
+"""When vLLM can't load a model, the error travels from the generation stage to the caller as one line."""
+
+from pathlib import Path
+
+import pytest
+
+from raylm.engines.vllm_engine import make_engine_environment
+from tests.vllm_programs import VllmPrograms
+
+PROGRAM = """
+import sys
+from contextlib import nullcontext
+
+import pytest
+
+import raylm
+from raylm.errors import ConfigError, ModelError
+from raylm.inference import generate
+from raylm.inference.batches import decode_batches, encode_batches
+from raylm.inference.generate_stage import GenerateStage
+
+def run_stage_without_ray(config, folder, files, result_log):
+    stage = GenerateStage(config, folder, files, use_gpu=False)
+    yield from decode_batches(stage(encode_batches([{}])))
+
+generate._generate_batches = run_stage_without_ray
+generate.connect_to_ray = lambda *_, **__: nullcontext()
+config = {"model": sys.argv[1], "output": sys.argv[2], "prompts": ["hello"], "max_tokens": 4, "overwrite": True}
+with pytest.raises(ModelError, match="vLLM cannot load it: .*max_model_len") as caught:
+    raylm.generate({**config, "max_model_len": 100_000, "engine": {"hf_overrides": {}}})
+assert len(str(caught.value).splitlines()) == 1
+with pytest.raises(ConfigError, match="Did you mean max_num_seqs"):
+    raylm.generate({**config, "engine": {"max_num_sequences": 8}})
+"""
+
+
+@pytest.mark.slow
+def test_load_errors_keep_their_type_and_reason(vllm: VllmPrograms, asked_model_dir: Path, tmp_path: Path) -> None:
+    variables = make_engine_environment(1.0, {}, use_gpu=False)
+    vllm.run(PROGRAM, tmp_path, str(asked_model_dir), str(tmp_path / "out.jsonl"), **variables)
