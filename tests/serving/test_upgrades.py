@@ -21,6 +21,7 @@ from raylm.cli import main
 from raylm.errors import ServingError
 from raylm.serving.client import connect_to_server
 from raylm.serving.deploy import Deployment, delete_deployment, list_deployments
+from raylm.serving.locks import claim_application, read_owner
 from raylm.serving.proxy import find_proxy
 from raylm.serving.status import list_applications
 from tests.conftest import engine_processes
@@ -131,13 +132,16 @@ def tools(support: App, models: dict[str, Path], tmp_path_factory: pytest.TempPa
 
 def test_an_upgrade_under_load_loses_no_request(support: App, models: dict[str, Path]) -> None:
     before = support.generate_text()
+    owner = claim_application("support")
     with check_responds_throughout(support, pause_s=0.1):
         support.deploy(models["two"])
         assert support.generate_text() != before
+    assert read_owner("support") != owner  # so a `raylm serve` that started the application won't delete it on exit
 
 
 def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App, models: dict[str, Path]) -> None:
     before = support.generate_text()
+    owner = claim_application("support")
     with (
         check_responds_throughout(support, pause_s=1),
         pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"),
@@ -145,6 +149,7 @@ def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App,
         support.deploy(models["broken"])
     assert support.generate_text() == before
     assert [each.status for each in list_deployments(app_name="support")] == ["RUNNING"]
+    assert read_owner("support") == owner
 
 
 def test_an_upgrade_cannot_add_a_gateway(support: App, models: dict[str, Path]) -> None:
