@@ -63,6 +63,28 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_queued_job_starts_when_the_previous_training_is_killed(tmp_path: Path, tiny_model_dir: Path) -> None:
+    def find_training(job_id: str) -> list[psutil.Process]:
+        return [process for process in find_processes(job_id) if "train" in process.info["cmdline"]]
+
+    with open_api(tmp_path, tiny_model_dir) as api:
+        file_id = api.upload(make_chats(8))
+        first = api.create(file_id)
+        training, *_ = wait_until(lambda: find_training(first.id), "the training has started")
+        training.suspend()  # before it starts Ray
+        try:
+            second = api.create(file_id)
+            third = api.create(file_id)
+            api.client.fine_tuning.jobs.pause(third.id)
+            api.wait_for(third.id, "paused")  # by now, the second job's runner has had its chance to start
+            assert find_job(api.config, second.id).state == "queued"
+        finally:
+            training.kill()
+        assert "was killed" in api.wait_for(first.id, "failed").error.message
+        api.wait_for(second.id, "running")
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_job_survives_a_pause_a_restart_and_the_deletion_of_its_file(tmp_path: Path, tiny_model_dir: Path) -> None:
     with open_api(tmp_path, tiny_model_dir) as api:
