@@ -2,6 +2,7 @@
 
 import gzip
 import os
+import socket
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -143,3 +144,21 @@ def test_another_object_has_another_fingerprint(bucket: Any) -> None:
     assert fingerprint_file("s3://data/a.jsonl") == before
     put(bucket, "a.jsonl", b'{"text": "b"}\n')
     assert fingerprint_file("s3://data/a.jsonl") != before
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_a_silent_s3_endpoint_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.utils.filesystem._RESPONSE_S", 1)
+    monkeypatch.setattr("raylm.utils.filesystem._ATTEMPTS", 1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        assert "Timeout was reached" in stopped_by("s3://data/a.jsonl")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_google_storage_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, Arrow retries for 15 minutes."""
+    monkeypatch.setattr("raylm.utils.filesystem._GOOGLE_RETRIES_S", 1)
+    assert "cannot be listed" in stopped_by("gs://anonymous@box/a.jsonl?scheme=http&endpoint_override=127.0.0.1:1")
