@@ -11,7 +11,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.errors import ConfigError, RunDirError, ServingError
+from raylm.errors import ConfigError, DataError, RunDirError, ServingError
 from raylm.evaluation.served_model import generate_with_server
 from raylm.inference.result_log import ResultLog
 from tests.http_server import serve_http
@@ -285,3 +285,11 @@ def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any
     (tmp_path / "score.py").write_text(SCORE.replace("limit):", "missing):"))
     with pytest.raises(ConfigError, match="has the argument missing, but the dataset has no such column"):
         raylm.evaluate({"model": f"{url}#echo", **settings})
+
+
+def test_a_pattern_that_never_matches_is_an_error(url: str, settings: dict[str, Any], tmp_path: Path) -> None:
+    task = {"data": settings["data"], "prompt": "{{ prompt }}", "answer": "completion", "chat": True, "max_tokens": 8}
+    file = tmp_path / "tasks.yaml"
+    file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
+    with pytest.raises(DataError, match="no completion matches the pattern of the task mine"):
+        raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "limit": 2})
