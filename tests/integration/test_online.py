@@ -187,17 +187,21 @@ def test_an_engine_gets_new_weights_during_a_completion_and_sleeps(settings: dic
     ray.kill(engine)
 
 
-SLOW_AGENT = """
+SLOW_ENVIRONMENT = """
 import time
-from openai import OpenAI
 
-def solve(row):
-    client, texts = OpenAI(), [row["prompt"]]
-    for _ in range(2):
-        time.sleep(row["bonus"] / 3)
-        messages = [{"role": "user", "content": text} for text in texts]
-        texts.append(client.chat.completions.create(model="", messages=messages).choices[0].message.content)
-    return len(texts[-1]) / 10
+class Chat:
+    def reset(self, prompt, bonus):
+        self.delay_s = bonus / 3
+        self.replies = []
+
+    def step(self, text):
+        time.sleep(self.delay_s)
+        self.replies.append(text)
+        return "and then?" if len(self.replies) < 2 else None
+
+    def get_reward(self):
+        return len(self.replies[-1]) / 10
 """
 
 
@@ -205,11 +209,11 @@ def solve(row):
 def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: dict[str, Any], tmp_path: Path) -> None:
     """The final weights are those of an undisturbed training on the same rounds."""
     run = tmp_path / "run"
-    (tmp_path / "agent.py").write_text(SLOW_AGENT)
+    (tmp_path / "chat.py").write_text(SLOW_ENVIRONMENT)
     changed = {
         "data.eval": [],
         "data.max_seq_len": 256,
-        "rollout": {**settings["rollout"], "rewards": [], "agent": f"{tmp_path}/agent.py:solve"},
+        "rollout": {**settings["rollout"], "rewards": [], "environment": f"{tmp_path}/chat.py:Chat"},
         "training.max_steps": 4,
     }
     config = load_config(TrainConfig, settings, changed | {"run.dir": str(run)})
@@ -238,6 +242,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: d
     in_driver.train(tmp_path / "run.yaml", ["training.resume=auto"])
     assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
+    assert {(row["status"], row["text"].count("and then?")) for row in rows} == {("scored", 1)}
     recorded = [row["completion_ids"] for row in rows]
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:
