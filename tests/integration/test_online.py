@@ -155,7 +155,9 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
 
 
 @pytest.mark.slow
-def test_an_engine_gets_new_weights_during_a_completion_and_sleeps(settings: dict[str, Any], tmp_path: Path) -> None:
+def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
     import ray
 
     run_in_process(make_config(Path(settings["model.path"]), tmp_path / "run", "training.max_steps=1"), Rows())
@@ -184,6 +186,12 @@ def test_an_engine_gets_new_weights_during_a_completion_and_sleeps(settings: dic
     ray.get(engine.__ray_call__.remote(lambda actor: setattr(actor, "_can_sleep", True)))  # as on a shared GPU
     ray.get(engine.sleep.remote())
     assert answer_once() == before  # on CPUs, vLLM keeps the memory
+    actor = psutil.Process(ray.get(engine.__ray_call__.remote(lambda _: os.getpid())))
+    lost = [process for process in actor.children(recursive=True) if "EngineCore" in " ".join(process.cmdline())]
+    assert lost
+    for process in lost:
+        process.kill()
+    assert answer_once() == before  # the replacement has to load the trained weights first
     ray.kill(engine)
 
 
