@@ -24,6 +24,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
+from raylm.serving.status import submit_application, wait_for_application
 from tests.ports import free_port
 from tests.waiting import wait_until
 
@@ -118,6 +119,23 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
             plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None
         )
     wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
+
+
+@pytest.mark.slow
+def test_a_replica_that_cannot_start_is_not_retried(url: str, served_model_dir: Path, tmp_path: Path) -> None:
+    started = tmp_path / "started"
+
+    class Broken:
+        def __init__(self) -> None:
+            with started.open("a") as file:
+                file.write("x")
+            raise ServingError("m", "the engine did not start: no luck")
+
+    plan = plan_server(ServeConfig(model=str(served_model_dir)))
+    submit_application(_make_model_deployment(Broken, plan.models[0]).bind(), plan.config)
+    with pytest.raises(ServingError, match=r": the engine did not start: no luck$"):
+        wait_for_application(plan, url)
+    assert started.read_text() == "x"
 
 
 def test_an_application_of_another_program_is_never_changed(url: str, served_model_dir: Path) -> None:
