@@ -1,0 +1,32 @@
+"""Checks that can't work with an embedding model. gateway/test_server.py tests the embeddings themselves."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import raylm
+from raylm.errors import ServingError
+from tests.gentle import train_and_export
+from tests.serving.servers import replica_process
+from tests.vllm_programs import VllmPrograms
+
+
+@pytest.mark.slow
+def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
+    vllm: VllmPrograms, served_model_dir: Path, tmp_path: Path
+) -> None:
+    run = train_and_export(served_model_dir, tmp_path / "run", "training.max_steps=1")
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"q": "hello", "a": "yes"}))
+    task = {"data": "rows.jsonl", "prompt": "{{ q }}", "answer": "a", "chat": True, "max_tokens": 8}
+    (tmp_path / "tasks.yaml").write_text(json.dumps({"tasks": {"mine": task}}))
+    evaluation = {"tasks": str(tmp_path / "tasks.yaml"), "output": str(tmp_path / "evals")}
+    settings = [f"model={run}/export", "name=embed", "kv_cache_gib=0.1", "dtype=float32"]
+    with replica_process(vllm, [*settings, "engine={runner: pooling, convert: embed}"], tmp_path) as server:
+        result = raylm.verify(server.url, run)
+        assert result.verdict == "cannot tell"
+        assert "the server refuses the requests" in result.text
+        with pytest.raises(ServingError, match="An embedding model"):
+            raylm.evaluate({"model": f"{server.url}/v1#embed", **evaluation})
+    assert not (tmp_path / "evals").exists()
+    assert "not checked, because a pooling engine" in server.log.read_text()
