@@ -5,11 +5,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
+import venv
 import zipfile
+from importlib.metadata import distributions
 from pathlib import Path
 
 import httpx
 import pytest
+from packaging.utils import canonicalize_name
 
 from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, use_tiny_model
 from tests.ports import free_port
@@ -32,13 +36,29 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
+def link_runtime_packages(site_packages: Path) -> None:
+    """Links the installed packages that cpu.lock lists, which is much faster than installing them again."""
+    lines = (ROOT / "requirements/cpu.lock").read_text().splitlines()
+    locked = {canonicalize_name(line.partition("==")[0]) for line in lines}
+    installed = sysconfig.get_path("purelib")
+    names = set[str]()
+    for distribution in distributions(path=[installed]):
+        if canonicalize_name(distribution.name) in locked:
+            names.update(file.parts[0] for file in distribution.files or ())
+    for name in names - {"..", "__pycache__"}:
+        (site_packages / name).symlink_to(Path(installed, name))
+
+
 @pytest.fixture
 def environment(wheel: Path, ray_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Environment variables that put the installed wheel ahead of the clone. Dependencies come from this Python."""
-    folder = tmp_path_factory.mktemp("installation") / "site-packages"
-    subprocess.run([sys.executable, "-m", "pip", "install", "--no-deps", "--target", folder, wheel], check=True)
+    """Environment variables that activate a virtual environment with only the wheel and cpu.lock's packages."""
+    folder = tmp_path_factory.mktemp("installation")
+    venv.create(folder, symlinks=True)
+    subprocess.run([sys.executable, "-m", "pip", "--python", folder, "install", "--no-deps", wheel], check=True)
+    (site_packages,) = folder.glob("lib/*/site-packages")
+    link_runtime_packages(site_packages)
     programs = [str(folder / "bin"), str(Path(sys.executable).parent), os.defpath]
-    return os.environ | {"PYTHONPATH": str(folder), "PATH": os.pathsep.join(programs)}
+    return os.environ | {"PYTHONPATH": str(ROOT / "tests/startup"), "PATH": os.pathsep.join(programs)}
 
 
 def test_the_wheel_has_every_file_of_the_package_and_no_other(wheel: Path) -> None:
