@@ -1,6 +1,5 @@
 """Helpers for tests of sweeps: a sweep of a tiny model as a file, and its driver as a process."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -41,11 +40,3 @@ def sweep_process(*arguments: str, **options: Any) -> "subprocess.Popen[str]":
     """Starts `raylm sweep` in a separate process."""
     defaults: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True, "cwd": ROOT}
     return subprocess.Popen([sys.executable, *_SWEEP, *arguments], **(defaults | options))
-
-
-def finished(*arguments: str) -> dict[str, Any]:
-    """Runs `raylm sweep` and returns its JSON output."""
-    command = [sys.executable, *_SWEEP, *arguments, "--json"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=560)
-    assert done.returncode == 0, done.stderr[-3000:]
-    return dict(json.loads(done.stdout.splitlines()[-1]))

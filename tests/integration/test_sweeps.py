@@ -6,13 +6,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import yaml
 
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
-from tests.conftest import PAIRS
-from tests.integration.sweep_support import finished, sweep_process, write_sweep
+from tests.conftest import PAIRS, command_line
+from tests.integration.sweep_support import sweep_process, write_sweep
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -34,9 +35,27 @@ def _lines(folder: Path, event: str) -> list[dict[str, Any]]:
     return [line for line in lines if line["event"] == event]
 
 
+def _resume_then_kill_a_trial_and_interrupt(folder: Path) -> dict[str, Any]:
+    """Kills trial 2's own process and presses Ctrl-C during trial 3. Returns the sweep's JSON output."""
+    driver = sweep_process("--resume", str(folder), "budget.trials=5", "--json", stderr=None)
+    try:
+        _wait(folder, lambda state: 2 in state.trials and bool(state.trials[2].reports))
+        for process in psutil.Process(driver.pid).children(recursive=True):
+            if command_line(process).startswith("ray::ResourceTrainable"):  # Tune's name for a trial
+                process.kill()
+        # On a small machine, the next trial can start only if the lost one has released its resources.
+        _wait(folder, lambda state: 3 in state.trials and bool(state.trials[3].reports))
+        driver.send_signal(signal.SIGINT)
+        output, _ = driver.communicate(timeout=300)
+    finally:
+        driver.kill()
+    assert driver.returncode == 0
+    return dict(json.loads(output.splitlines()[-1]))
+
+
 def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
-    """The sweep has the requested number of trials. Ended trials do not run again, and others continue from
-    their checkpoints. Its paths are relative, and it is resumed from another folder."""
+    """Ended trials do not run again, and others continue from their checkpoints. The sweep's
+    paths are relative, and it is resumed from another folder."""
     space = {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}, "optimizer.max_grad_norm": {"choice": [1.0, 1e9]}}
     file = sweep_file(
         search={"name": "optuna", "startup_trials": 2}, budget={"trials": 2}, max_concurrent_trials=1, space=space
@@ -58,18 +77,19 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     before = read_journal(folder)
     ended = {number for number, trial in before.trials.items() if trial.has_ended}
     assert ended == {0}
-    result = finished("--resume", str(folder))
-    assert result["states"] == {"finished": 2}
+    result = _resume_then_kill_a_trial_and_interrupt(folder)
+    assert result["interrupted"]
+    assert result["checkpoint"] is not None
     after = read_journal(folder)
     assert after.folder == str(tmp_path)
-    assert sorted(after.trials) == [0, 1]
-    assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == 2
+    assert [after.trials[number].state for number in range(3)] == ["finished", "finished", "failed"]
+    assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == len(after.trials)
     for number, trial in before.trials.items():
         assert after.trials[number].settings == trial.settings
         assert after.trials[number].reports[: len(trial.reports)] == trial.reports
     starts = [line["number"] for line in _lines(folder, "start")]
     assert all(starts.count(number) == 1 for number in ended)
-    for trial in after.trials.values():
+    for trial in (after.trials[0], after.trials[1]):
         assert [report.step for report in trial.reports] == [3, 6, 9, 12]
         steps = [
             line["step"] for line in read_metrics(folder / "trials" / f"{trial.number:04d}") if "train/loss" in line
