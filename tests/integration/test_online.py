@@ -214,8 +214,11 @@ class Chat:
 
 
 @pytest.mark.slow
-def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: dict[str, Any], tmp_path: Path) -> None:
-    """The final weights are those of an undisturbed training on the same rounds."""
+def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
+    settings: dict[str, Any], published: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """The final weights are those of an undisturbed training on the same rounds. Also covers syncing expert
+    adapters on an FP8 model to the engine."""
     run = tmp_path / "run"
     (tmp_path / "chat.py").write_text(SLOW_ENVIRONMENT)
     changed = {
@@ -223,6 +226,9 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: d
         "data.max_seq_len": 256,
         "rollout": {**settings["rollout"], "rewards": [], "environment": f"{tmp_path}/chat.py:Chat"},
         "training.max_steps": 4,
+        "model.path": str(published("qwen3_moe_fp8")),
+        "training.method": "lora",
+        "lora.expert_rank": 2,
     }
     config = load_config(TrainConfig, settings, changed | {"run.dir": str(run)})
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
@@ -248,6 +254,8 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(settings: d
     digests = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
     assert digests
     in_driver.train(tmp_path / "run.yaml", ["training.resume=auto"])
+    gap = "train/sampling_logp_difference"
+    assert max(line[gap] for line in read_metrics(run) if gap in line) < 1e-3
     assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
     rows = [row for path in run.glob("rollouts/batch-*") for row in feather.read_table(path).to_pylist()]
     assert {(row["status"], row["text"].count("and then?")) for row in rows} == {("scored", 1)}
