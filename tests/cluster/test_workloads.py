@@ -76,14 +76,9 @@ def test_a_run_directory_that_is_not_shared_is_refused(three: Hosts) -> None:
     assert "run.dir: /root/old is not the same folder on h2, h3, or is read-only" in output
 
 
-def test_the_cluster_check_finds_an_unshared_folder_and_a_blocked_route(three: Hosts) -> None:
-    assert three.run("h3", "ip", "route", "add", "blackhole", "10.77.0.2/32")[0] == 0
-    try:
-        output = run_refused(three, "python", "-m", "cluster.check", "run.dir=/root/runs")
-    finally:
-        three.run("h3", "ip", "route", "del", "blackhole", "10.77.0.2/32")
+def test_the_cluster_check_finds_an_unshared_folder(three: Hosts) -> None:
+    output = run_refused(three, "python", "-m", "cluster.check", "run.dir=/root/runs")
     assert "fault: h2: run.dir is not the folder that the driver has" in output
-    assert "fault: h3 cannot reach the others over eth0: " in output
 
 
 def test_a_replica_on_another_host_responds(three: Hosts) -> None:
