@@ -102,10 +102,10 @@ def _deploy(options: Namespace) -> None:
             raise ConfigError(others[0], "cannot be combined with this option.", remedy)
         if options.delete:
             deleted = delete_deployment(address, app_name)
-            result = {"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}
+            _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)
         else:
-            result = {"applications": [dataclasses.asdict(each) for each in list_deployments(address, app_name)]}
-        _print_result(result, options)
+            applications = [dataclasses.asdict(each) for each in list_deployments(address, app_name)]
+            _print_result({"applications": applications}, options)
         return
     if not arguments or "=" in arguments[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status or --delete.")

@@ -62,5 +62,5 @@ def read_default_system(path: str) -> str | None:
 
 
 def _quote(text: str) -> str:
-    escaped = text.translate(str.maketrans(_ESCAPES))
+    escaped = "".join(_ESCAPES.get(character, character) for character in text)
     return f'"{escaped}"'

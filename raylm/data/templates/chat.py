@@ -7,7 +7,7 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.schema import RowProblem
+from raylm.data.schema import Message, RowProblem
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.dropped_text import find_dropped, mark_texts
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
@@ -124,7 +124,7 @@ class ChatTemplate:
         prompt is left out, because some templates put it right before the user's text."""
         source = remove_default_system(self._tokenizer.get_chat_template(self._source))
         render = JinjaRenderer(lambda tools: source, self._tokenizer.special_tokens_map, self.name)
-        messages = [{"role": "user", "content": "Qq"}]
+        messages: list[Message] = [{"role": "user", "content": "Qq"}]
         markups = set()
         for options in ({}, {"enable_thinking": False}, {"enable_thinking": True}):
             with suppress(RowProblem):
