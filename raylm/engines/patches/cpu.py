@@ -1,4 +1,4 @@
-"""Four fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+"""Five fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
 vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
@@ -7,6 +7,9 @@ with a small model the attention kernel uses AMX earlier.
 To check drafted tokens, vLLM repeats each request's temperature, top_k and top_p for each of its tokens. Unless the
 values are int64, its CPU kernel writes them to a copy of the output that is discarded. Tokens are then sampled with
 uninitialized temperatures, without an error (vllm/utils/cpu_triton_utils.py, `_expand_kernel_impl`).
+
+A step without drafted tokens, such as the first step of every request, still applies top_k to their empty logits. If no
+request sets top_p, the engine dies there (vllm/v1/sample/ops/topk_topp_sampler.py, `apply_top_k_only`).
 
 A prompt can be split across engine steps. vLLM samples a token in each of them, discards all but the last, and rewinds
 the generator of a request with a seed. CPU generators cannot be rewound, so the engine stops with "CPU Generator does
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 
 Output = TypeVar("Output")
 KernelCheck = Callable[[int, int, torch.dtype], bool]
+LogitsFilter = Callable[[torch.Tensor, torch.Tensor | None, torch.Tensor | None], torch.Tensor]
 
 
 class CpuWorkerExtension:
@@ -46,6 +50,15 @@ def expand_batch_to_tokens(
     """
     counts = torch.diff(cu_num_tokens, prepend=cu_num_tokens.new_zeros(1)).long()
     return torch.where(x == replace_from, replace_to, x).repeat_interleave(counts, output_size=num_tokens)
+
+
+def skip_empty_logits(apply_top_k_top_p: LogitsFilter) -> LogitsFilter:
+    """Returns a top_k and top_p filter that also accepts logits without rows."""
+
+    def apply_unless_empty(logits: torch.Tensor, k: torch.Tensor | None, p: torch.Tensor | None) -> torch.Tensor:
+        return apply_top_k_top_p(logits, k, p) if len(logits) else logits
+
+    return apply_unless_empty
 
 
 def enable_amx() -> None:
@@ -92,6 +105,7 @@ def _apply_patches() -> None:
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
     rejection_sampler.expand_batch_to_tokens = expand_batch_to_tokens
+    rejection_sampler.apply_top_k_top_p = skip_empty_logits(rejection_sampler.apply_top_k_top_p)
     CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
     int8_kernels.check_cpu_sgl_kernel = exclude_float32(int8_kernels.check_cpu_sgl_kernel)
 

@@ -93,3 +93,23 @@ print(before, in_float32, cpu.check_cpu_sgl_kernel(128, 128, torch.int8))
 def test_only_a_float32_engine_avoids_the_8_bit_kernel_for_amx(vllm: VllmPrograms, tmp_path: Path) -> None:
     """If the first value changes, drop `exclude_float32`. tests/weights/quantization runs the kernels."""
     assert vllm.run(INT8, tmp_path).splitlines()[-1] == "True False True"
+
+
+NO_DRAFTS = """
+import torch
+from vllm.v1.sample import rejection_sampler
+from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
+import raylm.engines.patches.cpu
+print(rejection_sampler.apply_top_k_top_p(torch.tensor([[1.0, 3.0, 2.0]]), torch.tensor([2]), None).tolist())
+for apply in (rejection_sampler.apply_top_k_top_p, apply_top_k_top_p):
+    try:
+        print(apply(torch.zeros(0, 3), torch.zeros(0, dtype=torch.int32), None).tolist())
+    except RuntimeError:
+        print("fails")
+"""
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="only the CPU engine has this fault")
+def test_top_k_works_in_a_step_without_drafted_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """The last line shows that vLLM still needs the fix."""
+    assert vllm.run(NO_DRAFTS, tmp_path).splitlines()[-3:] == ["[[-inf, 3.0, 2.0]]", "[]", "fails"]
