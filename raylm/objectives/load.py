@@ -158,7 +158,7 @@ def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
             packing=use.packs_sequences,
             precision=precision,
             may_change=use.config.attention == "auto",
-            remedy=use.packing_remedy,
+            remedy=f"Set {use.unpacked_settings}." if use.unpacked_settings else "Use another model.",
         )
         if use.shares_prompts:
             try_shared_prompts(module, precision)

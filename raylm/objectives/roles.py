@@ -48,8 +48,8 @@ class ModelUse:
     """Whether the model runs with a score head in place of the output layer."""
     packs_sequences: bool = True
     """Whether a forward pass can have several sequences."""
-    packing_remedy: str = "Use another model."
-    """Advice for a model that attends across the boundaries of sequences."""
+    unpacked_settings: str | None = None
+    """Settings that give each forward pass one sequence, for error messages. None if there are no such settings."""
     shares_prompts: bool = False
     """Whether sequences have common prompts, which are computed once if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
@@ -78,10 +78,10 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
     )
     if has_groups:
         return use
-    remedy = "Set data.packing=false and training.micro_batch_size=1"
+    settings = "data.packing=false and training.micro_batch_size=1"
     if always_packs:
-        remedy += ", and remove section evaluation"
-    return replace(use, packing_remedy=f"{remedy}.")
+        settings += ", and remove section evaluation"
+    return replace(use, unpacked_settings=settings)
 
 
 def make_teacher_use(config: TrainConfig) -> ModelUse:

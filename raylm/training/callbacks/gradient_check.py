@@ -197,6 +197,9 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
         for fallback in list_attention_fallbacks(model):
             if fallback != attention:
                 yield f"model.attention={fallback.removeprefix('raylm_')}"
+    use = make_policy_use(run.config)
+    if use.packs_sequences and use.unpacked_settings:
+        yield use.unpacked_settings
     if training.compile:
         yield "training.compile=false"
     if training.gradient_checkpointing == "offload":

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
@@ -183,6 +184,22 @@ def test_the_settings_in_the_error_avoid_the_fault(
     *advised, skip = re.findall(r"\w+\.\w+=\w+", error.value.remedy)
     assert skip == "training.check_gradients=false"
     [message] = _check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
+    assert message.startswith(AGREE)
+
+
+def test_the_error_names_packing_if_only_packed_rows_are_wrong(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = LlamaDecoderLayer.forward
+
+    def wrong(*arguments: Any, **options: Any) -> torch.Tensor:
+        is_packed = (options["position_ids"] == 0).sum() > 1
+        return scale_gradient(right(*arguments, **options), 3 if is_packed else 1)
+
+    monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
+    with pytest.raises(ModelError, match=r"data\.packing=false and training\.micro_batch_size=1"):
+        _check(tiny_model_dir, tmp_path, CHECK, "data.packing=true")
+    [message] = _check(tiny_model_dir, tmp_path, CHECK, "data.packing=false", "training.micro_batch_size=1")
     assert message.startswith(AGREE)
 
 
