@@ -114,7 +114,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
     """System prompt for conversations and chat tasks that have none. Both models get it. Default: the `data.system`
-    exported with a local `model`."""
+    exported with `model`, unless that is a server."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""

@@ -27,6 +27,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
+from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.evaluation.api_client import is_server_url, strip_url_secrets
@@ -268,9 +269,16 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
 
 def _share_system_prompt(config: EvaluateConfig) -> EvaluateConfig:
     """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts."""
-    if config.system is None:
-        config = config.model_copy(update={"system": read_default_system(config.model)})
-    if config.against and read_default_system(config.against) not in (None, config.system):
+
+    def read_system(model: str) -> str | None:
+        if is_server_url(model):
+            return None
+        folder = resolve_model_folder(find_exported_model(model))
+        return read_default_system(find_tokenizer_folder(folder, {}))
+
+    if not config.system:  # an empty one wouldn't stop the export's template from adding its own
+        config = config.model_copy(update={"system": read_system(config.model)})
+    if config.against and read_system(config.against) not in (None, config.system):
         logger.warning("%s was trained with a different system prompt, which can skew the comparison.", config.against)
     return config
 
@@ -377,9 +385,10 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
         "role_map",
         "max_seq_len",
         "precision",
-        "system",
         "sample_completions",
     }
+    if job.task is None or job.task.chat:
+        relevant_settings.add("system")
     fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings)
     if templates := fingerprint_templates([config.template]):
         fingerprint["settings"]["file of template"] = templates

@@ -9,15 +9,18 @@ import pytest
 from transformers import AutoTokenizer
 
 import raylm
+from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import load_chat_template
 from raylm.models.export.probe import Probe, make_probe_prompts
 from raylm.models.template_defaults import read_default_system
+from raylm.rollouts.agents.server import resolve_template_and_parser
 from raylm.serving.engine_check import describe_template_mismatch
 from raylm.training.export import prepare_export_tokenizer
 from raylm.ui.chat.runs import ChatRun, read_chat_run
+from raylm.weights.gguf_writer import write_gguf
 from tests.tiny import AWKWARD_TEXT, CHATML, build_tiny_model, build_tokenizer
 
 PLAIN = "{% for message in messages %}{{ message.role }}: {{ message.content }};{% endfor %}"
@@ -90,26 +93,53 @@ def test_rendered_prompts_are_still_recognized_when_training_an_export() -> None
     assert template.is_rendered_prompt(rendered)
 
 
+def test_agents_train_with_the_prompt_that_the_export_will_add() -> None:
+    tokenizer = build_tokenizer()
+    template, _ = resolve_template_and_parser(tokenizer, DataConfig(train="rows.jsonl", system="Trained"))
+    assert render(tokenizer, QUESTION, chat_template=template) == render(export(CHATML, system="Trained"), QUESTION)
+
+
+@pytest.fixture
+def tuned(tiny_model_dir: Path, tmp_path: Path) -> Path:
+    """The tiny model with a default system prompt. Only that prompt can make their results differ."""
+    folder = Path(shutil.copytree(tiny_model_dir, tmp_path / "tuned"))
+    export(CHATML, system="Trained").save_pretrained(folder)
+    return folder
+
+
+def have_equal_results(model: Path, against: Path, output: Path, *, chat: bool = True, **settings: str) -> bool:
+    if not output.exists():
+        output.mkdir()
+        (output / "rows.jsonl").write_text('{"q": "who are you?", "c": ["yes", "no"], "a": 0}')
+    task = {"data": "rows.jsonl", "prompt": "{{ q }}", "choices": "c", "answer": "a", "chat": chat}
+    (output / "mine.yaml").write_text(json.dumps({"tasks": {"mine": task}}))
+    settings |= {"model": str(model), "against": str(against), "tasks": str(output / "mine.yaml")}
+    first, second = raylm.evaluate({**settings, "output": str(output)}).folders.values()
+    return Path(first, "mine.jsonl").read_text() == Path(second, "mine.jsonl").read_text()
+
+
 def test_the_base_is_evaluated_with_the_same_prompt(
-    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tiny_model_dir: Path, tuned: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Both models have the same weights, so only their prompts can make the results differ."""
-    tuned = Path(shutil.copytree(tiny_model_dir, tmp_path / "tuned"))
-    export(CHATML, system="Trained").save_pretrained(tuned)
-    (tmp_path / "rows.jsonl").write_text('{"q": "who are you?", "c": ["yes", "no"], "a": 0}')
-    task = tmp_path / "mine.yaml"
-    task.write_text("tasks: {mine: {data: rows.jsonl, prompt: '{{ q }}', choices: c, answer: a, chat: true}}")
-
-    def have_equal_results(model: Path, against: Path) -> bool:
-        output = tmp_path / f"evals-{model.name}"
-        raylm.evaluate({"model": str(model), "against": str(against), "tasks": str(task), "output": str(output)})
-        first, second = output.glob("*/mine.jsonl")
-        return first.read_text() == second.read_text()
-
-    assert have_equal_results(tuned, tiny_model_dir)
+    assert have_equal_results(tuned, tiny_model_dir, tmp_path / "default")
+    assert have_equal_results(tuned, tiny_model_dir, tmp_path / "empty", system="")
     assert "different system prompt" not in caplog.text
-    assert not have_equal_results(tiny_model_dir, tuned)
+    assert not have_equal_results(tiny_model_dir, tuned, tmp_path / "reversed")
     assert "tuned was trained with a different system prompt" in caplog.text
+
+
+def test_a_gguf_files_prompt_is_found(
+    tuned: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    write_gguf(tuned, tmp_path / "copy.gguf", "f32")
+    have_equal_results(tmp_path / "copy.gguf", tuned, tmp_path / "evals")
+    assert "different system prompt" not in caplog.text
+
+
+def test_results_that_no_system_prompt_affects_are_reused(tiny_model_dir: Path, tuned: Path, tmp_path: Path) -> None:
+    assert have_equal_results(tuned, tiny_model_dir, tmp_path / "evals", chat=False)
+    assert have_equal_results(tuned, tiny_model_dir, tmp_path / "evals", chat=False, system="Another")
 
 
 @pytest.mark.parametrize(("model_type", "warns"), [("llama", False), ("gpt_oss", True)])

@@ -155,12 +155,12 @@ class ChatTemplate:
         """Returns the control tokens that end assistant turns."""
         return self._turn_renderer.get_end_tokens()
 
-    def to_jinja(self) -> str:
-        """Returns the template for servers, with the options as defaults, except the date."""
-        return self._add_defaults(self._source or str(self._tokenizer.get_chat_template()), system=None)
+    def to_jinja(self, system: str | None = None) -> str:
+        """Returns the template for servers, with `system` and the options as defaults, except the date."""
+        return self._add_defaults(self._source or str(self._tokenizer.get_chat_template()), system)
 
     def export(self, system: str | None) -> str | dict[str, str]:
-        """Returns an export's `chat_template`: like `to_jinja`, plus a default system prompt and any named variants."""
+        """Returns an export's `chat_template`: like `to_jinja`, plus any named variants."""
         sources = self._source or self._tokenizer.chat_template
         if isinstance(sources, dict):
             return {name: self._add_defaults(source, system) for name, source in sources.items()}

@@ -313,7 +313,7 @@ class AgentServer:
 
 def resolve_template_and_parser(tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> tuple[str, str | None]:
     """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
-    template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).to_jinja()
+    template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).to_jinja(data.system)
     return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
