@@ -5,10 +5,12 @@ from collections.abc import Callable
 
 import pytest
 
+from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import Hosts
 from tests.cluster.support import NO_DASHBOARD, share_inputs, train_command
 from tests.tiny import build_tiny_model
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -79,6 +81,32 @@ def test_a_run_directory_that_is_not_shared_is_refused(three: Hosts) -> None:
 def test_the_cluster_check_finds_an_unshared_folder(three: Hosts) -> None:
     output = run_refused(three, "python", "-m", "cluster.check", "run.dir=/root/runs")
     assert "fault: h2: run.dir is not the folder that the driver has" in output
+
+
+def test_a_model_that_only_the_driver_has_is_refused(three: Hosts) -> None:
+    assert three.run("h1", "cp", "-r", "/mnt/model", "/root/model")[0] == 0
+    output = run_refused(three, *train_command("/mnt/refused", "model.path=/root/model"))
+    assert "does not exist on h2, h3" in output
+
+
+def test_a_preemption_notice_leads_to_a_checkpoint(three: Hosts) -> None:
+    """No checkpoint is due, so only the notice can cause one. The drained node takes no more work afterwards."""
+    run = three.shared / "preempted"
+    settings = ["cluster.num_workers=1", "checkpoint.interval_steps=100000", "export.enabled=false"]
+    settings += ["training.max_steps=100000", "training.num_epochs=100000"]
+    job = three.start("h1", *train_command("/mnt/preempted", *settings))
+    try:
+        wait_until(lambda: job.poll() is not None or read_metrics(run), "a step has ended", timeout_s=300)
+        assert not list_checkpoints(run / "checkpoints")
+        [host] = {path.stem for path in (run / "hosts").iterdir()} - {"h1"}
+        notice = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=test", "--deadline-remaining-seconds=600"]
+        code, output = three.run(host, "ray", "drain-node", *notice)
+        assert code == 0, output
+        wait_until(lambda: list_checkpoints(run / "checkpoints"), "a checkpoint exists", interval_s=0.5)
+    finally:
+        (run / "stop").touch()
+        output, _ = job.communicate(timeout=300)
+    assert job.returncode == 0, output
 
 
 def test_a_replica_on_another_host_responds(three: Hosts) -> None:

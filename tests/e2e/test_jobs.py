@@ -318,6 +318,14 @@ def test_a_run_from_the_web_ui_is_a_ray_job_that_resumes_after_a_kill(
     assert ray_job["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == "600"
 
 
+@pytest.mark.slow
+def test_a_dashboard_url_leads_to_its_cluster(job_cluster: HeadNode) -> None:
+    environment = job_cluster.environment | {"RAY_ADDRESS": job_cluster.dashboard_url}
+    command = [str(BIN / "raylm"), "deploy", "--status"]
+    done = subprocess.run(command, capture_output=True, text=True, env=environment)
+    assert "connected to the Ray cluster at" in done.stderr
+
+
 @pytest.mark.parametrize(
     "variables",
     [

@@ -18,7 +18,7 @@ import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.inference.result_log import ResultLog
-from tests.conftest import command_line, is_running
+from tests.conftest import command_line
 from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -88,18 +88,6 @@ def wait_for_rows(process: subprocess.Popen[str], log: Path, rows: int) -> None:
     """Waits until this many rows are stored. The process must not end before."""
     wait_until(lambda: process.poll() is not None or count_stored_rows(log) >= rows, f"{rows} rows are stored")
     assert process.poll() is None, process.communicate()[1]
-
-
-def kill(process: subprocess.Popen[str]) -> None:
-    """Kills only the driver with SIGKILL. Its Ray must end by itself."""
-    children = psutil.Process(process.pid).children(recursive=True)
-    process.send_signal(signal.SIGKILL)
-    process.communicate()
-    try:
-        wait_until(lambda: not any(map(is_running, children)), "the processes of the driver have ended")
-    finally:
-        for child in filter(is_running, children):
-            child.kill()
 
 
 def lines_of(path: Path) -> list[dict[str, Any]]:

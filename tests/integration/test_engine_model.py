@@ -15,14 +15,17 @@ from tests.training.support import CPU, Rows, make_config, run_in_process
 
 
 @pytest.mark.slow
-def test_the_sampler_has_the_positions_and_end_tokens_of_the_trainer(tmp_path: Path, ray_cluster: Any) -> None:
+@pytest.mark.parametrize("rope", ["yarn", "ntk"])
+def test_the_sampler_has_the_positions_and_end_tokens_of_the_trainer(
+    rope: str, tmp_path: Path, ray_cluster: Any
+) -> None:
     """The model does not declare the end token of the template, and its own context is shorter than the engine's."""
     model = build_tiny_model(tmp_path / "base", hidden_size=128, max_position_embeddings=32)
     tokenizer = build_tokenizer()
     tokenizer.eos_token = "<|endoftext|>"
     tokenizer.save_pretrained(model)
     end = tokenizer.convert_tokens_to_ids("<|im_end|>")
-    settings = ["model.rope.type=yarn", "model.rope.factor=4", "data.max_seq_len=128"]
+    settings = [f"model.rope.type={rope}", "model.rope.factor=4", "data.max_seq_len=128"]
     # The engine loads a checkpoint. At this learning rate, it has the base model's weights.
     one_step = ["training.max_steps=1", "optimizer.learning_rate=1.0e-12"]
     run_in_process(make_config(model, tmp_path / "run", *settings, *one_step), Rows())

@@ -113,6 +113,7 @@ EVERY_COMMIT = {
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
 SLOW = {
+    ("sft", 2): ("replay",),
     ("sft_windows", 1): ("train", "resume", "replay", "explain"),
     ("dpo_windows", 1): ("replay",),
     ("kto_windows", 1): ("train", "resume", "replay", "explain"),
@@ -227,7 +228,8 @@ def check_resume(case: Case, folder: Path) -> None:
 
 def check_replay(case: Case, folder: Path) -> None:
     case.finished()
-    repeated = in_driver.replay(case.run, 4, case.define_objects())
+    replay = raylm.replay if case.uses_api else in_driver.replay
+    repeated = replay(case.run, 4, case.define_objects())
     assert repeated.start >= 2
     assert (repeated.difference, repeated.changes) == (0, [])
 

@@ -1,4 +1,4 @@
-"""Runs of QLoRA on a model with experts: strategies, objectives, exports, earlier runs, and plans."""
+"""Runs of QLoRA on a model with experts: strategies, objectives, exports, and plans."""
 
 import logging
 from collections.abc import Callable

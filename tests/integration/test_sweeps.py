@@ -2,6 +2,7 @@
 
 import json
 import signal
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import yaml
 
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
-from tests.conftest import PAIRS, command_line
+from tests.conftest import PAIRS, command_line, is_running
 from tests.integration.sweep_support import sweep_process, write_sweep
 from tests.waiting import wait_until
 
@@ -53,6 +54,18 @@ def _resume_then_kill_a_trial_and_interrupt(folder: Path) -> dict[str, Any]:
     return dict(json.loads(output.splitlines()[-1]))
 
 
+def _kill_only_the_driver(driver: subprocess.Popen[str]) -> None:
+    """Sends SIGKILL, and waits for the driver's Ray to end by itself."""
+    children = psutil.Process(driver.pid).children(recursive=True)
+    driver.kill()
+    driver.wait()
+    try:
+        wait_until(lambda: not any(map(is_running, children)), "the driver's processes have ended")
+    finally:
+        for child in filter(is_running, children):
+            child.kill()
+
+
 def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
     """Ended trials do not run again, and others continue from their checkpoints. The sweep's
     paths are relative, and it is resumed from another folder."""
@@ -72,8 +85,7 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
             and any(not trial.has_ended and trial.reports for trial in state.trials.values())
         ),
     )
-    driver.send_signal(signal.SIGKILL)
-    driver.wait()
+    _kill_only_the_driver(driver)
     before = read_journal(folder)
     ended = {number for number, trial in before.trials.items() if trial.has_ended}
     assert ended == {0}

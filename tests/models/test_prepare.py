@@ -4,6 +4,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.method_checks import check_compiler
 from tests.published import build_published
+from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -122,6 +124,22 @@ def test_compiling_does_not_change_a_run(
     for compiles in ("false", "true"):
         config = make_config(model, tmp_path / compiles, *settings, f"training.compile={compiles}")
         curves.append([(line["train/loss"], line["train/grad_norm"]) for line in run_in_process(config, Rows())])
+    np.testing.assert_allclose(curves[1], curves[0], rtol=1e-5)
+
+
+def _train_compiled_rank(*arguments: Any) -> Any:
+    with mock.patch.object(torch, "compile", partial(torch.compile, backend="aot_eager")):
+        return train_rank(*arguments)
+
+
+@pytest.mark.slow
+def test_compiling_does_not_change_a_sharded_run(pool: Ranks, tiny_model_dir: Path, tmp_path: Path) -> None:
+    settings = ["training.strategy=fsdp", "cluster.num_workers=2", "training.max_steps=3"]
+    curves = []
+    for compiles in ("false", "true"):
+        config = make_config(tiny_model_dir, tmp_path / compiles, *settings, f"training.compile={compiles}")
+        lines = pool.run(2, _train_compiled_rank, config, Rows())[0]
+        curves.append([(line["train/loss"], line["train/grad_norm"]) for line in lines])
     np.testing.assert_allclose(curves[1], curves[0], rtol=1e-5)
 
 

@@ -247,6 +247,10 @@ def list_cells() -> Iterator[Any]:
                 yield pytest.param(layout, name, operation, marks=marks, id=f"{layout.route}-{name}-{operation}")
 
 
+def test_every_model_has_a_layout() -> None:
+    assert {name for layout in (*EVERY_COMMIT, *SLOW) for name in layout.names} == MODELS.keys()
+
+
 @pytest.mark.parametrize(("layout", "name", "operation"), list(list_cells()))
 def test_cell(
     layout: Layout,

@@ -1,9 +1,10 @@
-"""One replica with options that the shared one lacks: speculation, a single adapter, OpenTelemetry."""
+"""One replica with options that the shared one lacks: speculation, a single adapter, a template, OpenTelemetry."""
 
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -59,6 +60,8 @@ def observed(
     tmp_path_factory: pytest.TempPathFactory,
     collector: Collector,
 ) -> Iterator[Running]:
+    folder = tmp_path_factory.mktemp("observed")
+    (folder / "robin.jinja").write_text("{% for message in messages %}###Human: {{ message.content }}{% endfor %}")
     settings = [
         f"model={served_model_dir}",
         "kv_cache_gib=0.1",
@@ -66,8 +69,8 @@ def observed(
         "engine.speculative_config={method: ngram, num_speculative_tokens: 3, prompt_lookup_max: 3}",
         f"adapter={two_versions / 'v1'}",
         f"engine.otlp_traces_endpoint=http://127.0.0.1:{collector.server_port}/v1/traces",
+        f"engine.chat_template={folder / 'robin.jinja'}",
     ]
-    folder = tmp_path_factory.mktemp("observed")
     with replica_process(
         vllm, settings, folder, OTEL_EXPORTER_OTLP_TRACES_PROTOCOL="http/protobuf", OTEL_BSP_SCHEDULE_DELAY="500"
     ) as server:
@@ -90,6 +93,12 @@ def test_one_adapter_is_served_next_to_its_base(observed: Running, served_model_
     assert base[0] != adapted[0]
     assert agree(ask(observed, f"{MODEL}:v1")[0], adapted)
     assert agree(ask(observed, MODEL)[0], base)
+
+
+def test_an_adapter_chats_with_the_template_from_a_file(observed: Running, tokenizer: Any) -> None:
+    body = {"model": f"{MODEL}:v1", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
+    response = observed.get("/v1/chat/completions", "POST", json=body | {"return_token_ids": True})
+    assert tokenizer.decode(response.json()["prompt_token_ids"]) == "###Human: Hi"
 
 
 def test_a_request_is_a_span_of_the_clients_trace_without_its_prompt(observed: Running, collector: Collector) -> None:

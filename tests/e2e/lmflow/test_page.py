@@ -33,7 +33,7 @@ NOT_RUN = {
 """The commands that no test of this folder runs, with the reason."""
 TESTED_ELSEWHERE = {
     "run_chatbot.sh": "serving/test_server.py::test_chatting_in_the_terminal",
-    "chatbot_gradio.py": "serving/lora/test_server.py::test_an_adapter_generates_like_the_merged_model",
+    "chatbot_gradio.py": "serving/test_observed_options.py::test_an_adapter_chats_with_the_template_from_a_file",
     "speculative_decoding": "serving/test_speculation.py::test_greedy_completions_are_those_without_speculation",
 }
 """Commands that would each start another server, and the test that runs their feature on a shared one."""

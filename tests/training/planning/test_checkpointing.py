@@ -12,7 +12,6 @@ from raylm.models.checkpointing import resolve_checkpointing
 from tests.real_sizes import plan_memory
 from tests.training.support import make_config
 
-GIB = 2**30
 LLAMA_3_8B = {
     "hidden_size": 4096,
     "intermediate_size": 14336,

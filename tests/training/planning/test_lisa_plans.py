@@ -16,14 +16,14 @@ TWO_BLOCKS = "lisa.num_active_layers=2"
 ACCUMULATION = "training.global_batch_size=8"
 
 
-def _plan(folder: Path, sizes: dict[str, int], *settings: str, memory_gib: float = 22.5) -> Plan:
+def _plan(folder: Path, sizes: dict[str, int], *settings: str) -> Plan:
     LlamaConfig.from_dict(
         {**sizes, "vocab_size": 32000, "max_position_embeddings": 4096, "dtype": "float16"}
     ).save_pretrained(folder / "model")
     build_tokenizer().save_pretrained(folder / "model")
     paths = [f"model.path={folder / 'model'}", f"run.dir={folder / 'run'}", "data.cache=false"]
     paths.append(f"data.train={ROOT / 'examples/data/identity.json'}")
-    return raylm.plan(ROOT / "examples/methods/lisa_7b.yaml", [*paths, *settings], memory_gib=memory_gib)
+    return raylm.plan(ROOT / "examples/methods/lisa_7b.yaml", [*paths, *settings], memory_gib=22.5)
 
 
 def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
