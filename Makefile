@@ -11,6 +11,7 @@ DOWNLOAD := $(if $(filter gpu,$(DEVICE)),4.5,1.4) GB
 UV := uv==0.13.9
 STAMP := $(VENV)/.ready
 DEV_STAMP := $(VENV)/.ready-dev
+CUDA_VENV := .venv-cuda
 DOCS_VENV := website/.venv
 DOCS_STAMP := $(DOCS_VENV)/.ready
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
@@ -25,8 +26,8 @@ require_python = [ -n "$(PYTHON)" ] || { echo "Found no CPython 3.11 to 3.13 wit
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu lint docs bench bench-gpu \
-	lock clean
+.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu test-cuda-build lint docs bench \
+	bench-gpu lock clean
 
 setup: $(STAMP)
 
@@ -38,7 +39,7 @@ $(STAMP): $(LOCK) pyproject.toml
 	@[ "$$(uname -sm)" = "Linux x86_64" ] || { echo "The lock files are for Linux on x86-64, but this machine is" \
 		"$$(uname -sm). See docs/installation.md."; exit 1; }
 	@[ -x $(BIN)/pip ] || $(call require_python,setup)
-	@if [ $(DEVICE) = gpu ]; then \
+	@if [ $(DEVICE) = gpu ] && command -v nvidia-smi >/dev/null; then \
 		driver=$$(nvidia-smi --query-gpu=driver_version --format=csv,noheader | head -n 1); \
 		[ "$${driver%%.*}" -ge 580 ] || { echo "CUDA 13 needs an NVIDIA driver from version 580 on. This machine has" \
 			"$$driver. Update it, or install the packages for CPUs: make setup DEVICE=cpu"; exit 1; }; fi
@@ -81,8 +82,14 @@ test-integration: setup-dev
 test-slow: setup-dev
 	$(PYTEST) --suite slow $(PARALLEL) $(ARGS)
 
+# Two processes, because the first keeps GPU memory that vLLM needs in the second.
 test-gpu: setup-dev
-	$(PYTEST) --suite gpu tests/gpu $(ARGS)
+	$(PYTEST) --suite gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) --suite gpu tests/e2e/test_chain.py $(ARGS) && exit $$status
+
+# Needs no GPU, but 10 GB of disk for the GPU packages. To run the fast tests with them: make test VENV=.venv-cuda DEVICE=gpu
+test-cuda-build:
+	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
+	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest --suite cuda_build tests/cuda_build $(ARGS)
 
 lint: setup-dev
 	$(BIN)/ruff format --check .
@@ -131,4 +138,4 @@ lock:
 		--python-version 3.11 --output-file requirements/docs.lock
 
 clean:
-	rm -rf $(VENV) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache
+	rm -rf $(VENV) $(CUDA_VENV) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache

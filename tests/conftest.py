@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from urllib.request import Request, urlopen
 
 import psutil
@@ -40,10 +41,15 @@ os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exp
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 
+_VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
 
-def pytest_configure() -> None:
+
+def pytest_configure(config: pytest.Config) -> None:
     """Sets the variables that do not apply to benchmarks, which import this file."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
+    if config.getoption("--suite") == "fast":  # the same results with any number of GPUs
+        os.environ.setdefault(_VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.
     os.environ["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"
     startup = str(Path(__file__).with_name("startup"))
@@ -51,6 +57,16 @@ def pytest_configure() -> None:
     torch.set_num_threads(1)  # PyTorch was imported before OMP_NUM_THREADS was set
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def make_environment_with_gpus() -> dict[str, str]:
+    """Returns the environment for a command that must see the GPUs, which `make test` hides."""
+    environment = dict(os.environ)
+    if visible := environment.get(_VISIBLE_GPUS):
+        environment["CUDA_VISIBLE_DEVICES"] = visible
+    if visible == "all":
+        del environment["CUDA_VISIBLE_DEVICES"]
+    return environment
 
 
 def pytest_collection_finish() -> None:
@@ -193,8 +209,12 @@ PAIRS = [(f"question {number} " + "why " * (number % 7), "yes " * (1 + number % 
 
 @pytest.fixture(scope="module")
 def ray_cluster(shared_processes: SharedProcesses) -> Any:
-    """A local Ray that all files share, with more logical CPUs than the machine has."""
-    return shared_processes.get("ray_cluster", lambda: connect_to_ray(None, num_cpus=6))
+    """A local Ray that all files share, with more logical CPUs than the machine has. Ray detects a GPU, as it does
+    next to PyTorch's CPU build or with an old driver."""
+    from ray._private.accelerators import NvidiaGPUAcceleratorManager
+
+    with mock.patch.object(NvidiaGPUAcceleratorManager, "get_current_node_num_accelerators", return_value=1):
+        return shared_processes.get("ray_cluster", lambda: connect_to_ray(None, num_cpus=6))
 
 
 @contextmanager

@@ -32,7 +32,7 @@ class HeadNode:
 
 
 @contextmanager
-def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
+def head_node(*, num_cpus: int, num_gpus: int = 0) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
     port = free_port()
     dashboard_port = free_port()
@@ -46,7 +46,7 @@ def head_node(*, num_cpus: int) -> Iterator[HeadNode]:
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
         }
         options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
-        options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}"]
+        options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}", f"--num-gpus={num_gpus}"]
         head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
         with _run_node(options, environment, log=folder / "start.log"):
             wait_until(lambda: _accepts_jobs(head), "the head node accepts jobs")

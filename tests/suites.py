@@ -19,7 +19,7 @@ SHARED = ("ray_cluster", "shared_server", "vllm")
 """Fixtures whose processes several files share. A file that uses more than one is in the group of the first."""
 STARTS = (*SHARED, "job_cluster", "hosts", "pool")
 """Fixtures that start processes with Ray, vLLM or PyTorch."""
-MARKED_SUITES = ("gpu", "slow", "integration")
+MARKED_SUITES = ("gpu", "cuda_build", "slow", "integration")
 """Suites that have a marker. The first one that a test has is its suite; without any, the suite is `fast`."""
 SLOW_TIMEOUT_S = 1200
 
@@ -70,6 +70,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
     config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
     config.addinivalue_line("markers", "gpu: needs a CUDA device")
+    config.addinivalue_line("markers", "cuda_build: needs the packages of requirements/gpu.lock, but no GPU")
     config.stash[_PROCESSES] = SharedProcesses()
 
 

@@ -79,7 +79,7 @@ class GenerateConfig(ActorPlacementConfig):
     """Constraint for the completions: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and completion in tokens. Default: the model's own."""
+    """Maximum length of prompt and completion in tokens. Default: the model's own, or as much as fits in memory."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
     kv_cache_gib: float = Field(default=1.0, gt=0)

@@ -87,7 +87,7 @@ class ModelArgs(ActorPlacementConfig):
     aliases: list[Annotated[str, Field(min_length=1)]] = []
     """Further names that clients can use. Responses always contain `name`."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and completion in tokens. Default: the model's own."""
+    """Maximum length of prompt and completion in tokens. Default: the model's own, or as much as fits in memory."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: on a GPU the model's own; on a CPU bfloat16 if the CPU supports it
     natively (AMX, AVX512-BF16) and it keeps what the training has changed, else float32."""

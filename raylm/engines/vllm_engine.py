@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
+from raylm.engines.defaults import prepare_engine
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, suggest_extra, suggest_name
 from raylm.models.folder import ONLY_PICKLE, read_config_json
@@ -173,6 +174,7 @@ def load_engine(
 ) -> "LLM | AsyncLLM":
     """Returns a vLLM engine for a hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
 
+    max_model_len: None for as much of the model's context as fits.
     options: further arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
     ModelError if vLLM is not installed or cannot load the model.
     """
@@ -203,6 +205,7 @@ def load_engine(
         "disable_log_stats": True,
         **(options or {}),
     }
+    engine_args |= prepare_engine(folder, engine_args, use_gpu=use_gpu)
     try:
         if asynchronous:
             return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))

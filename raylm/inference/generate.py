@@ -25,6 +25,7 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.presets import read_template
 from raylm.data.templates.resolve import AUTO, PLAIN
+from raylm.engines.defaults import log_context_length
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
 from raylm.engines.vllm_engine import RESERVED, check_hub_weights, make_engine_environment
 from raylm.errors import ConfigError, DataError, ModelError
@@ -181,6 +182,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     """
     totals = result_log.totals
     has_warned = False
+    context_length = config.max_model_len
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
     cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
@@ -189,18 +191,21 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
             if "stopped" in batch:
                 name, *parts = batch["stopped"]
                 raise getattr(errors, name)(*parts)
+            if context_length is None:
+                context_length = batch["max_model_len"]
+                log_context_length(config.model, context_length)
             if batch["fault"] and config.on_error == "stop":
                 location, problem = batch["fault"]
                 raise DataError(
                     location, problem, "Fix the row or set on_error=keep, and run the same command again to resume."
                 )
             result_log.add(batch)
-            if batch["cut_at"] and not has_warned:
+            if batch["is_cut"] and not has_warned:
                 has_warned = True
                 problem = (
                     "Some completions end before max_tokens=%d: prompt and completion together can have only %d tokens."
                 )
-                logger.warning(problem, config.max_tokens, batch["cut_at"])
+                logger.warning(problem, config.max_tokens, batch["max_model_len"])
             if batch["rows"]:
                 progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])
     return progress.tokens_per_second(totals.tokens)

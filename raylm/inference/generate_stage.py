@@ -154,7 +154,8 @@ class BatchGenerator:
         - stop: the position after its last row
         - failed: kind of error -> number of rows
         - fault: location and problem of the first failed row, or None
-        - cut_at: maximum length of prompt and completion if it has ended a completion before `max_tokens`, else None
+        - max_model_len: the engine's limit for prompt and completion together
+        - is_cut: whether that limit has ended a completion before `max_tokens`
         - completions, prompt_tokens, tokens: sums over the rows
         - seconds: time from the first request to the last completion
         """
@@ -179,7 +180,8 @@ class BatchGenerator:
             "rows": [self._format_row(row) for row in rows],
             "failed": Counter(row.error.kind for row in rows if row.error),
             "fault": faults[0] if faults else None,
-            "cut_at": self._engine.max_model_len if is_cut_by_model_length else None,
+            "max_model_len": self._engine.max_model_len,
+            "is_cut": is_cut_by_model_length,
             "completions": sum(len(output.outputs) for row in rows if not row.error for output in row.outputs),
             "prompt_tokens": sum(len(output.prompt_token_ids) for output in outputs),
             "tokens": sum(len(completion.token_ids) for completion in completions),

@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
+from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.dequantize import describe_converted
 from raylm.models.folder import (
     has_score_head,
@@ -400,6 +401,7 @@ def _from_pretrained(
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
     model = loaded[0] if options.get("output_loading_info") else loaded
+    prepare_mixers(model)
     record_origin(model.config, model_config.path, model_config.revision)
     model.name_or_path = model.config.name_or_path
     tensors = read_headers(find_weight_files(model_config, download=False))

@@ -80,8 +80,9 @@ def _select_attention(model: "PreTrainedModel", has_images: bool) -> None:
 
 
 def make_zero_gradient_term(vision: Iterable[nn.Module]) -> Tensor | int:
-    """Returns 0, which gives the trainable parameters of the vision parts a gradient of zero in a batch without images.
-    Otherwise, ranks with images would wait for others. With ZeRO-3, they are empty here and must get none."""
+    """Returns 0, which gives every trainable parameter of the vision parts a gradient, so that all ranks reduce the
+    same ones. A batch without images uses none of them, and LLaVA never uses its tower's last layers. With ZeRO-3, the
+    parameters are empty here and must get none."""
     parameters = (parameter for part in vision for parameter in part.parameters() if parameter.numel())
     return sum(0 * parameter.sum() for parameter in parameters if parameter.requires_grad)
 

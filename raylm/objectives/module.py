@@ -17,8 +17,8 @@ from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
-from raylm.models.attention.packed import WITH_PREFIXES, build_packed_arguments, register_segments
-from raylm.models.attention.state_space import find_mixers, set_seq_lengths, split_mixers
+from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_arguments, register_segments
+from raylm.models.attention.state_space import find_mixers, prepare_mixers, set_boundaries, supports_packing
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers, record_calls
 from raylm.models.flops import count_step_flops, list_matrices
@@ -80,7 +80,7 @@ class LossModule(nn.Module):
         self._trainable = frozenset(name for name, p in model.named_parameters() if p.requires_grad)
         self._matrices = list_matrices(model)
         self._vision = get_vision_modules(unwrap_model(model))
-        self._mixers = split_mixers(unwrap_model(model))
+        self._mixers = prepare_mixers(unwrap_model(model))
         self._routers = prepare_routers(model)
         self._expert_choices: ExpertChoices | None = None
         use_grouped_products(model)
@@ -162,17 +162,19 @@ class LossModule(nn.Module):
         ids = batch.input_ids
         lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
-        set_seq_lengths(self._mixers, lengths)
+        attention = get_attention(model)
+        if self._mixers:  # so the checks compare their kernels with reference code, and fall back to it
+            set_boundaries(self._mixers, lengths, ids.device, allows_kernels=attention not in ("eager", SEGMENTS))
         if self._expert_choices:
             self._expert_choices.set_tokens(ids, batch.position_ids)
         arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
-        arguments |= build_packed_arguments(lengths, get_attention(model), ids.device, continues, batch.group)
+        arguments |= build_packed_arguments(lengths, attention, ids.device, continues, batch.group)
         output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
         scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
         if scale != 1:
             states = states * scale
-        if self._vision and not batch.images:  # the vision tower needs gradients on all ranks
+        if self._vision:  # the same weights need gradients on all ranks
             states = states + make_zero_gradient_term(self._vision)
         return states
 
@@ -236,6 +238,9 @@ def verify_model_outputs(
     Raises ModelError if the outputs or the logits differ.
     """
     model = unwrap_model(module.model)
+    unknown = [type(mixer).__name__ for mixer in find_mixers(model.get_decoder()) if not supports_packing(mixer)]
+    if packing and unknown:  # the comparison below can miss a leak through a recurrent state in bf16
+        raise ModelError(name, f"has layers ({unknown[0]}) that can't keep packed sequences apart.", remedy)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
     text_config = model.config.get_text_config()

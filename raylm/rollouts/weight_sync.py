@@ -70,7 +70,7 @@ class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
 
     def receive_weights(self, update_info: SimpleNamespace) -> None:
         """Loads the checkpoint in `update_info.folder`. Raises ModelError unless vLLM has taken each weight."""
-        weights = self._source.read(Path(update_info.folder))
+        weights = self._source.read(Path(update_info.folder), self.device, self.model_config.dtype)
         self.model.load_weights(_split_gpt_oss_experts(weights) if self._is_gpt_oss else weights)
         check_reloaded(self.model)
 
@@ -148,17 +148,21 @@ class MergedWeights:
         for _, parameter in self._trainable:
             parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
 
-    def read(self, checkpoint: Path) -> Iterator[tuple[str, Tensor]]:
+    def read(self, checkpoint: Path, device: torch.device, dtype: torch.dtype) -> Iterator[tuple[str, Tensor]]:
         """Yields the weights, one decoder block at a time. Then yields the base's tensors that transformers ignores,
-        because vLLM can have layers for them."""
+        because vLLM can have layers for them.
+
+        device, dtype: the engine's. Weights are merged and cast there, because an engine has only one CPU thread.
+        """
         state = SavedState(checkpoint, read_meta(checkpoint))
         if self._config.method.merges:
             restore_weights(self._trainable, state)
-            weights = iterate_merged_tensors(self._model)
+            weights = iterate_merged_tensors(self._model, device)
         else:
             tensors = iterate_unique_tensors(unwrap_model(self._model))
             weights = ((name, state.get(f"model/{name}", tensor)) for name, tensor in tensors)
-        yield from convert_to_stored_tensors(self._model, weights, torch.float32)
+        placed = ((name, weight if weight.dtype == dtype else weight.to(device)) for name, weight in weights)
+        yield from convert_to_stored_tensors(self._model, placed, dtype)
         layout = get_file_layout(unwrap_model(self._model))
         stored = read_headers(layout.files)
         yield from ((key, stored[key].read()) for key in layout.unused_keys)

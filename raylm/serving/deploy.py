@@ -30,6 +30,7 @@ from raylm.serving.status import (
     describe_loading,
     find_application,
     hide_serve_log,
+    log_context_lengths,
     submit_application,
     wait_for_application,
 )
@@ -193,6 +194,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version keeps serving.") from None
         raise
+    log_context_lengths(plan)
     begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
 
 

@@ -6,7 +6,6 @@ previous version can be restored if an upgrade fails.
 """
 
 import hashlib
-import importlib.metadata
 import logging
 import os
 import re
@@ -40,6 +39,7 @@ from raylm.serving.checks import (
 from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
+from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
 from raylm.utils.ray_internals import detect_gpu_type
 from raylm.utils.urls import LOOPBACK
@@ -155,19 +155,10 @@ def _list_serving_nodes() -> list[Node]:
 
     if ray.is_initialized():
         return list_nodes()
-    resources = {"CPU": os.cpu_count() or 1, "GPU": _count_gpus()}
+    resources = {"CPU": os.cpu_count() or 1, "GPU": count_usable_gpus()}
     if resources["GPU"] and (gpu_type := detect_gpu_type()):
         return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {"ray.io/accelerator-type": gpu_type})]
     return [Node(resources)]
-
-
-def _count_gpus() -> int:
-    """Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while the server runs."""
-    if importlib.metadata.version("torch").endswith("+cpu"):
-        return 0
-    import torch
-
-    return torch.cuda.device_count()
 
 
 def split_models(config: ServeArgs) -> list[ModelArgs]:

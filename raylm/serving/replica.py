@@ -17,6 +17,7 @@ from typing import Any
 from fastapi import FastAPI
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.defaults import prepare_engine
 from raylm.engines.engine_hooks import (
     export_engine_metrics,
     refuse_failed_structured_outputs,
@@ -157,6 +158,10 @@ class Replica:
         """Returns the ServePlan with which this replica was started (running_plan.py)."""
         return self._plan
 
+    async def read_max_model_len(self) -> int:
+        """Returns the engine's context length in tokens. By default, it depends on the free memory."""
+        return int(self._engine.model_config.max_model_len)
+
     async def check_health(self) -> None:
         """Exits the process if the engine is dead, so that Serve replaces the replica."""
         if self._engine.errored:
@@ -189,6 +194,8 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
     on_cpu = is_cpu_platform()
     native_bf16 = has_native_bf16(torch.device("cpu"))
+    defaults = prepare_engine(folder, {"max_model_len": args.max_model_len, **args.engine}, use_gpu=not on_cpu)
+    args = args.model_copy(update={"engine": args.engine | defaults})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
 

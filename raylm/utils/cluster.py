@@ -1,8 +1,10 @@
 """Connects to a Ray cluster, or starts a local Ray for the duration of a call."""
 
+import importlib.metadata
 import logging
 import math
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -48,7 +50,6 @@ LOCAL_ENVIRONMENT = {
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
-    "PYTORCH_ALLOC_CONF": "expandable_segments:True",  # packed sequences differ in length, which fragments GPU memory
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
 }
 """Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
@@ -346,14 +347,29 @@ def uses_local_ray() -> bool:
     return os.environ.get(_OWN_RAY) == "1"
 
 
+def count_usable_gpus() -> int:
+    """Returns the number of local GPUs that PyTorch can use. Ray would also count those with too old a driver.
+
+    Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while a server runs.
+    """
+    if importlib.metadata.version("torch").endswith("+cpu"):
+        return 0
+    import torch
+
+    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+
+
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
+    num_gpus = count_usable_gpus()
+    if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+        logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
     for attempt in (1, 2):
         try:
             with keep_sigterm_handler():
-                init_local_ray(num_cpus=num_cpus, temp_dir=temp_dir)
+                init_local_ray(num_cpus=num_cpus, num_gpus=num_gpus, temp_dir=temp_dir)
             return
         except Exception as error:  # Ray raises a bare Exception here
             ray.shutdown()

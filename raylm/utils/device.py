@@ -2,6 +2,7 @@
 
 import ctypes
 import functools
+import os
 import time
 from contextlib import AbstractContextManager, nullcontext
 
@@ -94,6 +95,17 @@ def keep_freed_memory() -> None:
     if mallopt is not None:
         for parameter, value in ((arena_max, 1), (mmap_max, 0), (trim_threshold, -1)):
             mallopt(parameter, value)
+
+
+def avoid_fragmentation() -> None:
+    """Lets PyTorch's GPU allocator grow its segments, unless the user has configured it. Otherwise, packed sequences of
+    different lengths fragment the memory.
+
+    The public way is an environment variable, but rollout engines would inherit it from the worker that starts them,
+    and it crashes vLLM's tensor parallelism (vllm-project/vllm#42609).
+    """
+    if not {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & os.environ.keys():
+        torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
 
 
 def measure_memory(device: torch.device) -> dict[str, float]:

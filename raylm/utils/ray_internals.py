@@ -67,13 +67,14 @@ def has_started_ray() -> bool:
     return bool(worker._global_node and worker._global_node.is_head())
 
 
-def init_local_ray(*, num_cpus: int, temp_dir: str) -> None:
+def init_local_ray(*, num_cpus: int, num_gpus: int, temp_dir: str) -> None:
     """Starts a local Ray without a dashboard. Only a private argument sets the folder of its sockets for one call."""
     import ray
 
     ray.init(
         address="local",
         num_cpus=num_cpus,
+        num_gpus=num_gpus,
         include_dashboard=False,
         log_to_driver=False,
         logging_level=logging.WARNING,

@@ -1,5 +1,5 @@
 """From data to server with the real components, by the commands that a user types. The only test of `make test` that
-starts Ray or vLLM."""
+starts Ray or vLLM. `make test-gpu` runs it on the GPUs, followed by one step of GRPO."""
 
 import json
 import signal
@@ -11,11 +11,12 @@ from typing import Any
 import httpx
 import psutil
 import pytest
+import torch
 import yaml
 from openai import OpenAI
 
-from raylm.runs.metrics import read_events
-from tests.conftest import command_line, is_running
+from raylm.runs.metrics import read_events, read_metrics
+from tests.conftest import command_line, is_running, make_environment_with_gpus
 from tests.ports import free_port
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
@@ -42,7 +43,7 @@ def write_training(folder: Path) -> Path:
         "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 2, "precision": "fp32"},
         "deepspeed": {"stage": 3},
         "optimizer": {"learning_rate": 5e-3},
-        "cluster": {"num_workers": 2, "cpus_per_worker": 1},
+        "cluster": {"cpus_per_worker": 1},
     }
     (folder / "train.yaml").write_text(yaml.safe_dump(config))
     return folder / "train.yaml"
@@ -63,27 +64,36 @@ def encode_prompt(client: OpenAI, **contents: str) -> list[int]:
     return list(response.model_dump()["prompt_token_ids"])
 
 
-@pytest.mark.timeout(900)
-def test_a_server_generates_what_two_workers_with_zero_3_have_trained(tmp_path: Path, ray_dir: Path) -> None:
-    """The model begins with random weights, so only the exported ones can give these completions."""
-    done = subprocess.run([RAYLM, "train", str(write_training(tmp_path)), "--json"], capture_output=True, text=True)
+def train(file: Path, *settings: str) -> dict[str, Any]:
+    """Runs `raylm train` and returns its result."""
+    done = subprocess.run([RAYLM, "train", str(file), *settings, "--json"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
-    result = json.loads(done.stdout.splitlines()[-1])
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("use_gpu", [False, pytest.param(True, marks=pytest.mark.gpu)], ids=["cpu", "gpu"])
+def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Path, ray_dir: Path) -> None:
+    """The model begins with random weights, so only the exported ones can give these completions. The server always
+    uses a GPU if there is one, because vLLM's CUDA build can't run on a CPU."""
+    num_workers = 1 if use_gpu and torch.cuda.device_count() < 2 else 2
+    result = train(write_training(tmp_path), f"cluster.use_gpu={use_gpu}", f"cluster.num_workers={num_workers}")
     assert (result["steps"], result["data"]["num_windows"], result["data"]["used"]) == (40, 3, NUM_ROWS)
     assert any(
         "FlatMap(tokenize_piece)" in log.read_text() for log in ray_dir.glob("ray/session_2*/logs/ray-data/*.log")
     )
-    assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {2}
+    assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {num_workers}
     assert "<tr><th>strategy</th><td>deepspeed" in Path(result["report"]).read_text()
 
     port = free_port()
     log = tmp_path / "serve.log"
     command = [RAYLM, "serve", result["export_dir"], "name=tuned", f"port={port}", "kv_cache_gib=0.1", "dtype=float32"]
     with log.open("w") as output:
-        server = subprocess.Popen(command, stdout=output, stderr=output)
+        server = subprocess.Popen(command, stdout=output, stderr=output, env=make_environment_with_gpus())
     try:
         wait_until(lambda: "is served at" in log.read_text() or server.poll() is not None, "it serves", timeout_s=600)
         assert server.poll() is None, log.read_text()
+        assert "tuned: context length 384 tokens" in log.read_text()
         http = httpx.Client(trust_env=False, timeout=120)
         with OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="none", max_retries=0, http_client=http) as client:
             for prompt, completion in COMPLETIONS.items():
@@ -100,3 +110,34 @@ def test_a_server_generates_what_two_workers_with_zero_3_have_trained(tmp_path: 
         server.send_signal(signal.SIGINT)
         server.wait(timeout=300)
     assert not [command_line(process) for process in processes if is_running(process)]
+
+
+def reward_length(completions: list[str], **_: Any) -> list[float]:
+    return [float(len(completion)) for completion in completions]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "use_gpu",
+    [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.gpu)],
+    ids=["cpu", "gpu"],
+)
+def test_an_engine_samples_from_the_adapter_that_grpo_trains(use_gpu: bool, tmp_path: Path, ray_dir: Path) -> None:
+    """With one GPU, the worker and the engine share it. The CPU case keeps this test working for the first GPU."""
+    prompts = tmp_path / "prompts.jsonl"
+    prompts.write_text("".join(json.dumps({"prompt": prompt}) + "\n" for prompt in COMPLETIONS))
+    config = {
+        "model": {"path": str(build_tiny_model(tmp_path / "model", hidden_size=128))},
+        "data": {"train": str(prompts), "max_seq_len": 128},
+        "run": {"dir": str(tmp_path / "run")},
+        "objective": {"name": "grpo"},
+        "rollout": {"rewards": [f"{__file__}:reward_length"], "num_generations": 4, "max_tokens": 8},
+        "training": {"method": "lora", "max_steps": 2, "global_batch_size": 2},
+        "optimizer": {"learning_rate": 1e-2},
+        "cluster": {"use_gpu": use_gpu},
+    }
+    (tmp_path / "grpo.yaml").write_text(yaml.safe_dump(config))
+    assert train(tmp_path / "grpo.yaml")["steps"] == 2
+    steps = [line for line in read_metrics(tmp_path / "run") if "train/grad_norm" in line]
+    assert steps[0]["train/grad_norm"] > 0
+    assert steps[1]["train/sampling_logp_difference"] < 0.02  # these rollouts come from the merged adapter

@@ -1,8 +1,8 @@
 """A pretended GPU: tensors that report the device `cuda:0` and compute on the CPU.
 
 raylm's own code runs on it as on a GPU: tensors on different devices are refused, autocast and the choice of
-`model.attention=auto` are those for CUDA, and flash-attention and flex_attention are replaced by references with the
-conditions of their kernels. It cannot show errors of kernels, speed, memory and NCCL.
+`model.attention=auto` are those for CUDA, and flash-attention, flex_attention and flash-linear-attention are replaced
+by references with the conditions of their kernels. It cannot show errors of kernels, speed, memory and NCCL.
 
 Import this file in a process of its own, before its first backward pass. It needs g++, for three seconds.
 """
@@ -72,6 +72,8 @@ def load_guard() -> None:
         ctypes.CDLL(library)
 
 
+if importlib.metadata.version("torch").partition("+")[2] != "cpu":  # loading the guard would abort the process
+    raise ImportError("A GPU can only be pretended with PyTorch's CPU build.")
 load_guard()
 
 import bitsandbytes  # noqa: F401  (would look for the driver if it were imported later)
@@ -307,6 +309,30 @@ def flex(query, key, value, training=False, *, score_mod, block_mask=None, scale
     return (scores.softmax(-1) @ z).to(query.dtype), AuxOutput(lse=scores.logsumexp(-1), max_scores=None)
 
 
+def gated_delta_rule(q, k, v, g, beta, *, use_qk_l2norm_in_kernel, cu_seqlens, cu_seqlens_cpu):
+    """chunk_gated_delta_rule of fla-core 0.6: its conditions, and the recurrence of arXiv:2412.06464, equation 10."""
+    assert all(one.is_cuda and one.dtype in (torch.float16, torch.bfloat16) for one in (q, k, v))
+    assert len(q) == 1 and q.shape[-1] <= 256 and g.shape == beta.shape == v.shape[:3] and use_qk_l2norm_in_kernel
+    assert cu_seqlens.is_cuda and not cu_seqlens_cpu.is_cuda and cu_seqlens.dtype == torch.int64
+    assert cu_seqlens.elem.tolist() == cu_seqlens_cpu.tolist() and cu_seqlens_cpu[-1] == q.shape[1]
+    starts = set(cu_seqlens_cpu.tolist())
+    outputs = []
+    with torch.autocast("cuda", enabled=False):
+        queries, keys = (one[0].float() * (one[0].float().square().sum(-1, True) + 1e-6).rsqrt() for one in (q, k))
+        tokens = zip(*(one.unbind() for one in (queries, keys, v[0].float(), g[0].exp(), beta[0].float())), strict=True)
+        for token, (query, key, value, decay, rate) in enumerate(tokens):
+            if token in starts:
+                state = key.new_zeros(*key.shape, value.shape[-1])
+            state = state * decay[:, None, None]
+            state = state + key[:, :, None] * (rate[:, None, None] * (value[:, None] - key[:, None] @ state))
+            outputs.append((query[:, None] @ state)[:, 0])
+    return (torch.stack(outputs)[None] * q.shape[-1] ** -0.5).to(v.dtype), None
+
+
+FLA = types.SimpleNamespace(chunk_gated_delta_rule=gated_delta_rule)
+"""Stands in for `fla.ops`."""
+
+
 @contextmanager
 def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[None]:
     """Within the block, this machine has one H100. has_flash: and the package flash-attn."""
@@ -321,6 +347,7 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
         stack.enter_context(mock.patch.object(metrics, "measure_peak_flops", return_value=1e12))
         stack.enter_context(mock.patch.object(flex_module, "compile_friendly_flex_attention", flex))
         stack.enter_context(mock.patch("torch.nn.attention.varlen.varlen_attn", varlen))
+        stack.enter_context(mock.patch("raylm.models.attention.state_space._import_fla", return_value=FLA))
         if has_flash:
             module, padding = types.ModuleType("flash_attn"), types.ModuleType("flash_attn.bert_padding")
             module.__spec__, module.__path__ = importlib.machinery.ModuleSpec("flash_attn", None), []

@@ -1,7 +1,5 @@
 """Training on a pretended GPU (pretended.py): raylm's own code for GPUs, without a GPU."""
 
-import multiprocessing
-import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -14,14 +12,14 @@ import pytest
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.utils.dtypes import DTYPES
+from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.gradient_faults import AGREE, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
 
-ROOT = Path(__file__).parents[2]
 FAST = ("llama", "gemma3_text", "gpt_oss", "qwen3_moe")
 """Families with each kind of mask. The others are slow tests."""
 SETTINGS = {
@@ -33,29 +31,6 @@ SETTINGS = {
     "reward": ["objective.name=reward"],
     "distill": ["objective.name=distill", "objective.teacher={teacher}"],
 }
-
-
-PROGRAM = """
-import sys
-from multiprocessing.connection import Connection
-import tests.gpu.pretended  # before everything that asks PyTorch for a GPU
-from tests.ranks import _serve
-
-_serve(Connection(int(sys.argv[1])))
-"""
-
-
-class PretendedRanks(Ranks):
-    """Processes of their own, because a pretended GPU changes PyTorch for good."""
-
-    def _start(self) -> None:
-        ours, theirs = multiprocessing.Pipe()
-        command = [sys.executable, "-c", PROGRAM, str(theirs.fileno())]
-        process: Any = subprocess.Popen(command, cwd=ROOT, pass_fds=[theirs.fileno()])
-        process.join = process.wait
-        theirs.close()
-        self._pipes.append(ours)
-        self._processes.append(process)
 
 
 @pytest.fixture(scope="module")

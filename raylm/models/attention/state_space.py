@@ -1,51 +1,241 @@
-"""State-space and linear-attention layers ("mixers") with packed sequences: they run on one sequence at a time.
+"""State-space and linear-attention layers ("mixers") over packed sequences.
 
-Their convolution and their recurrent state would otherwise carry information from one sequence to the next. The cost is
-a call per sequence and layer. transformers has kernels for packed sequences for some of these layers, but only on GPUs
-and with additional packages.
+A mixer's convolution and recurrence would carry information from one sequence to the next. transformers computes both
+in functions at the top of each model's file, and this module replaces those functions. The mixer itself runs once for
+the whole micro-batch: ZeRO-3 gathers weights on every call of a module, so all ranks must make the same calls.
+
+The convolution gets zeros between the sequences. On GPUs, the delta rules run in flash-linear-attention's kernels,
+which take the boundaries. Any other recurrence costs one call per sequence and layer.
+
+transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
 """
 
-from collections.abc import Iterable
+import functools
+import importlib
+import inspect
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from raylm.errors import first_line
+from raylm.utils.device import copy_to_device
 
-class _PerSequenceMixin:
-    """Replaces the forward pass of a layer. It is a base class and not a hook, so copies of the layer have it too."""
+logger = logging.getLogger(__name__)
 
-    seq_lengths: tuple[int, ...] = ()
+CONVOLUTION = "causal_conv1d_fn"
+_MAX_KERNEL_HEAD_DIM = 256
+
+
+@dataclass(frozen=True, slots=True)
+class _Recurrence:
+    """One of transformers' functions that scan over tokens.
+
+    inputs: positions or keywords of the arguments that have a token dimension.
+    dim: that dimension, in those arguments and in the output.
+    kernel: name of the equivalent function in `fla.ops`, if there is one.
+    """
+
+    inputs: tuple[int | str, ...]
+    dim: int
+    kernel: str = ""
+
+
+RECURRENCES = {
+    "torch_chunk_gated_delta_rule": _Recurrence((0, 1, 2, "g", "beta"), dim=1, kernel="chunk_gated_delta_rule"),
+    "chunk_kimi_delta_attention": _Recurrence((0, 1, 2, "g", "beta"), dim=1, kernel="chunk_kda"),
+    "mamba2_chunk_scan": _Recurrence((0, 1, 3, 4), dim=1),
+    "mamba_selective_scan": _Recurrence((0, 1, 3, 4, "z"), dim=2),
+}
+REFERENCE_ONLY = (
+    # These fuse a whole layer, ignoring boundaries and adapters. With the reference, the layer skips them.
+    "mamba_inner_fn",
+    "mamba2_split_conv1d_scan_combined",
+    # These generate one token, which raylm does only for a few samples.
+    "causal_conv1d_update",
+    "mamba_selective_state_update",
+    "mamba2_selective_state_update",
+    "recurrent_kimi_delta_attention",
+    "torch_recurrent_gated_delta_rule",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Boundaries:
+    """The sequences of a micro-batch.
+
+    seq_index: (tokens,) int64, the sequence of each token.
+    cu_seqlens, cu_seqlens_cpu: (sequences + 1,) int64. With the CPU copy, kernels don't have to wait for the GPU.
+    allows_kernels: whether flash-linear-attention may be used.
+    """
+
+    lengths: list[int]
+    seq_index: Tensor
+    cu_seqlens: Tensor
+    cu_seqlens_cpu: Tensor
+    allows_kernels: bool
+
+
+_boundaries: ContextVar[_Boundaries | None] = ContextVar("boundaries", default=None)
+"""Set while a mixer runs on a micro-batch. Not every model passes keyword arguments down to its functions."""
+
+
+class _PackedMixin:
+    """Announces the boundaries during a mixer's forward pass, including its recomputation in the backward pass. It's a
+    base class rather than a hook, so copies of the layer have it too."""
+
+    boundaries: _Boundaries | None = None
 
     @torch.compiler.disable
     def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        """Runs the layer on each of the packed sequences separately. hidden_states: (1, tokens, hidden_size)."""
-        run = super().forward  # type: ignore[misc]
-        tokens = hidden_states.shape[1]
-        kwargs.pop("cu_seq_lens_q", None)
-        lengths = self.seq_lengths if sum(self.seq_lengths) == tokens else (tokens,)
-        return torch.cat([run(part, *args, **kwargs) for part in hidden_states.split(lengths, dim=1)], dim=1)
+        """hidden_states: (1, tokens, hidden_size)."""
+        from transformers import Cache
+
+        is_generating = any(isinstance(argument, Cache) for argument in (*args, *kwargs.values()))
+        has_same_tokens = self.boundaries and hidden_states.shape[:2] == (1, len(self.boundaries.seq_index))
+        token = _boundaries.set(self.boundaries if has_same_tokens and not is_generating else None)
+        try:
+            output: Tensor = super().forward(hidden_states, *args, **kwargs)  # type: ignore[misc]
+            return output
+        finally:
+            _boundaries.reset(token)
 
 
 def find_mixers(model: nn.Module) -> list[nn.Module]:
-    """Returns the layers with a convolution over tokens, such as those of Mamba and Gated DeltaNet."""
+    """Returns the layers with a convolution over tokens, such as Mamba and Gated DeltaNet layers."""
     return [module for module in model.modules() if any(isinstance(child, nn.Conv1d) for child in module.children())]
 
 
-def split_mixers(model: nn.Module) -> list[nn.Module]:
-    """Makes the state-space and linear-attention layers of a model run on one sequence at a time, and returns them.
+def supports_packing(mixer: nn.Module) -> bool:
+    """Returns whether a mixer computes with the functions that this module replaces."""
+    layer_class = _get_layer_class(mixer)
+    code = getattr(inspect.unwrap(layer_class.forward), "__code__", None)
+    return layer_class.__module__.startswith("transformers.models.") and CONVOLUTION in getattr(code, "co_names", ())
 
-    Call `set_seq_lengths` before each forward pass. An input with another number of tokens counts as one sequence.
+
+def prepare_mixers(model: nn.Module) -> list[nn.Module]:
+    """Makes a model's mixers run on any device and keep packed sequences apart, and returns them.
+
+    Call `set_boundaries` before each forward pass. An input with a different number of tokens counts as one sequence.
     """
-    mixers = find_mixers(model)
-    for module in mixers:
-        if not isinstance(module, _PerSequenceMixin):
-            module_class = type(module)
-            module.__class__ = type(module_class.__name__, (_PerSequenceMixin, module_class), {})
+    mixers = [mixer for mixer in find_mixers(model) if supports_packing(mixer)]
+    for mixer in mixers:
+        layer_class = _get_layer_class(mixer)
+        _replace_functions(sys.modules[layer_class.__module__])
+        if not isinstance(mixer, _PackedMixin):
+            mixer.__class__ = type(layer_class.__name__, (_PackedMixin, type(mixer)), {})
     return mixers
 
 
-def set_seq_lengths(mixers: Iterable[nn.Module], seq_lengths: Tensor) -> None:
-    """Sets the lengths of the sequences that are packed into the next micro-batch."""
+def set_boundaries(
+    mixers: Iterable[nn.Module], seq_lengths: Tensor, device: torch.device, *, allows_kernels: bool
+) -> None:
+    """Tells mixers which sequences are packed into the next micro-batch.
+
+    seq_lengths: (sequences,), on the CPU.
+    allows_kernels: whether flash-linear-attention may be used on a GPU.
+    """
+    lengths = seq_lengths.long()
+    cu_seqlens = nn.functional.pad(lengths.cumsum(0), (1, 0))
+    boundaries = _Boundaries(
+        lengths=lengths.tolist(),
+        seq_index=copy_to_device(torch.repeat_interleave(lengths), device),
+        cu_seqlens=copy_to_device(cu_seqlens, device),
+        cu_seqlens_cpu=cu_seqlens,
+        allows_kernels=allows_kernels,
+    )
     for mixer in mixers:
-        mixer.seq_lengths = tuple(seq_lengths.tolist())
+        mixer.boundaries = boundaries
+
+
+def _get_layer_class(mixer: nn.Module) -> type[nn.Module]:
+    """Returns the class that defines a mixer's own forward pass."""
+    return next(base for base in type(mixer).__mro__ if "forward" in vars(base) and base is not _PackedMixin)
+
+
+def _replace_functions(file: ModuleType) -> None:
+    """Replaces the functions in a model's file. Outside a micro-batch, they compute what they did before."""
+    for name, installed in list(vars(file).items()):
+        if isinstance(installed, functools.partial):  # already replaced
+            continue
+        if name == CONVOLUTION:
+            setattr(file, name, functools.update_wrapper(functools.partial(_convolve, installed), installed))
+        elif name in RECURRENCES:
+            scan = functools.partial(_scan, RECURRENCES[name], installed)
+            setattr(file, name, functools.update_wrapper(scan, installed))
+        elif name in REFERENCE_ONLY:
+            setattr(file, name, inspect.unwrap(installed))
+
+
+def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    """Runs a causal convolution with enough zeros between the sequences that no window spans two of them.
+
+    installed: transformers' function, which calls the package causal-conv1d if it's there.
+    states: (1, channels, tokens). weight: (channels, width).
+    """
+    convolve = installed if states.is_cuda else inspect.unwrap(installed)
+    boundaries = _boundaries.get()
+    if boundaries is None:
+        return convolve(states, weight, *args, **kwargs)
+    _, num_channels, num_tokens = states.shape
+    gap = weight.shape[-1] - 1
+    positions = torch.arange(num_tokens, device=states.device) + gap * boundaries.seq_index
+    zeros = states.new_zeros(1, num_channels, num_tokens + gap * (len(boundaries.lengths) - 1))
+    spaced = zeros.index_copy(2, positions, states)
+    return convolve(spaced, weight, *args, **kwargs).index_select(2, positions)
+
+
+def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Runs a recurrence whose state starts at zero in each sequence.
+
+    installed: transformers' function, which calls a package's kernel if it's there.
+    """
+    scan = installed if args[0].is_cuda and not recurrence.kernel else inspect.unwrap(installed)
+    boundaries = _boundaries.get()
+    if boundaries is None:
+        return scan(*args, **kwargs)
+    if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
+        return getattr(operations, recurrence.kernel)(
+            *args,
+            g=kwargs["g"],
+            beta=kwargs["beta"],
+            use_qk_l2norm_in_kernel=kwargs["use_qk_l2norm_in_kernel"],
+            cu_seqlens=boundaries.cu_seqlens,
+            cu_seqlens_cpu=boundaries.cu_seqlens_cpu,
+        )
+    arguments: dict[int | str, Any] = {**dict(enumerate(args)), **kwargs}
+    parts = {key: arguments[key].split(boundaries.lengths, recurrence.dim) for key in recurrence.inputs}
+    results = []
+    for index in range(len(boundaries.lengths)):
+        sequence = arguments | {key: part[index] for key, part in parts.items()}
+        positional = [sequence[position] for position in range(len(args))]
+        results.append(scan(*positional, **{keyword: sequence[keyword] for keyword in kwargs}))
+    if isinstance(results[0], tuple):  # the output, and a final state that only generation needs
+        return torch.cat([output for output, _ in results], recurrence.dim), None
+    return torch.cat(results, recurrence.dim)
+
+
+def _fits_kernel(query: Tensor) -> bool:
+    return query.is_cuda and query.dtype != torch.float32 and query.shape[-1] <= _MAX_KERNEL_HEAD_DIM
+
+
+@functools.cache
+def _import_fla() -> ModuleType | None:
+    """Returns flash-linear-attention's operations. Warns once and returns None if they can't be imported."""
+    os.environ.setdefault("FLA_TILELANG", "0")  # on an H100, some kernels would otherwise be compiled with nvcc
+    try:
+        return importlib.import_module("fla.ops")
+    except Exception as error:  # packages with kernels raise OSError, RuntimeError and others
+        logger.warning(
+            "Linear attention uses transformers' reference code, which is many times slower, because the package "
+            "fla-core can't be imported (%s). It's part of raylm's `gpu` extra.",
+            first_line(error),
+        )
+        return None

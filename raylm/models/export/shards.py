@@ -2,7 +2,8 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,7 +33,7 @@ def write_model(
 ) -> None:
     """Writes a model in the form of its base's files (base_files.py), with other weights than its own, cast to `dtype`.
 
-    weights: see `convert_to_stored_tensors`.
+    weights: see `convert_to_stored_tensors`. Raises ModelError if one of them becomes infinite in `dtype`.
     """
     unwrapped = unwrap_model(model)
     size = sum(parameter.numel() for parameter in unwrapped.parameters()) * dtype.itemsize
@@ -44,7 +45,7 @@ def write_model(
         unwrapped.save_pretrained(folder, state_dict={})
     _set_config_dtype(unwrapped.config, dtype)  # save_pretrained has written the data type of the weights in memory
     unwrapped.config.save_pretrained(folder)
-    tensors = convert_to_stored_tensors(model, repeat_tied_weights(weights, base), dtype)
+    tensors = convert_to_stored_tensors(model, repeat_tied_weights(_check_range(model, weights, dtype), base), dtype)
     write_shards(match_base_tensors(tensors, base, dtype), folder, num_bytes=size)
 
 
@@ -103,14 +104,12 @@ def convert_to_stored_tensors(
     converted to fp32.
 
     transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
-    weights: with the names of the modules, and the weights of a block in sequence. Raises ModelError if a weight
-    becomes infinite in `dtype`.
+    weights: with the names of the modules, and the weights of a block in sequence.
     """
     unwrapped = unwrap_model(model)
     blocks = get_decoder_blocks(model)
     prefix = next(name for name, module in unwrapped.named_modules() if module is blocks)
     fp32_names = get_fp32_names(unwrapped)
-    buffer_names = {name for name, _ in unwrapped.named_buffers()}
     block_weights: dict[str, Tensor] = {}
     current_block = ""
     for name, tensor in weights:
@@ -123,12 +122,23 @@ def convert_to_stored_tensors(
         current_block = block
         stored_dtype = torch.float32 if name in fp32_names else dtype
         block_weights[name] = tensor.detach().to(stored_dtype) if tensor.is_floating_point() else tensor
-        if name in buffer_names and tensor.isinf().any():  # an open bound, as in the clipped layers of Gemma 4's towers
-            continue
-        # The extreme values show it 20 times faster than torch.isfinite(...).all().
-        if block_weights[name].is_floating_point() and not all(map(torch.isfinite, torch.aminmax(block_weights[name]))):
-            raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")
     yield from _revert_conversion(unwrapped, block_weights)
+
+
+def _check_range(
+    model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
+) -> Iterator[tuple[str, Tensor]]:
+    """Yields the weights unchanged. Raises ModelError for one that would not be finite in the files."""
+    unwrapped = unwrap_model(model)
+    fp32_names = get_fp32_names(unwrapped)
+    buffer_names = {name for name, _ in unwrapped.named_buffers()}
+    for name, tensor in weights:
+        is_open_bound = name in buffer_names and tensor.isinf().any()  # as in the clipped layers of Gemma 4's towers
+        if tensor.is_floating_point() and not is_open_bound:
+            extremes = torch.stack(torch.aminmax(tensor.detach()))  # 20 times faster than testing each value
+            if not extremes.to(torch.float32 if name in fp32_names else dtype).isfinite().all():
+                raise ModelError(name, f"has values that are too large for {dtype}.", "Set export.dtype=fp32 or bf16.")
+        yield name, tensor
 
 
 def _revert_conversion(model: "PreTrainedModel", weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
@@ -141,10 +151,11 @@ def _revert_conversion(model: "PreTrainedModel", weights: Mapping[str, Tensor]) 
     yield from revert_weight_conversion(model, {name: weights[name] for name in weights if name not in keys}).items()
 
 
-def iterate_merged_tensors(peft_model: "PeftModel") -> Iterator[tuple[str, Tensor]]:
+def iterate_merged_tensors(peft_model: "PeftModel", device: torch.device | None = None) -> Iterator[tuple[str, Tensor]]:
     """Merges the adapters and the trainable tokens of a PEFT model, and yields one weight at a time.
 
     Names are those of the base model. Modules in `modules_to_save` replace those of the base.
+    device: where weights are merged, by default where they are. Weights without an adapter aren't moved.
     """
     from peft.tuners.tuners_utils import BaseTunerLayer
 
@@ -159,22 +170,33 @@ def iterate_merged_tensors(peft_model: "PeftModel") -> Iterator[tuple[str, Tenso
         if re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
             continue
         if id(tensor) in layers:
-            yield peft_infix.sub("", name), _merge(tensor, layers[id(tensor)])
+            yield peft_infix.sub("", name), _merge(tensor, layers[id(tensor)], device or tensor.device)
         else:
             yield peft_infix.sub("", name), tensor
 
 
 @torch.no_grad()
-def _merge(weight: Tensor, layers: Iterable["BaseTunerLayer"]) -> Tensor:
-    """Returns a weight with the changes of PEFT layers, in fp32. Does not change the model."""
-    stored = weight.data
-    weight.data = stored.to(torch.float32, copy=True)
-    for layer in layers:
-        layer.merge()
-        layer.merged_adapters.clear()
-    merged = weight.data
-    weight.data = stored
-    return merged
+def _merge(weight: Tensor, layers: Sequence["BaseTunerLayer"], device: torch.device) -> Tensor:
+    """Returns a weight with the changes of PEFT layers, in fp32 on a device. Does not change the model.
+
+    PEFT merges in place, so the layers get copies of the weight and of their adapters for that time.
+    """
+    base_layers = {layer.get_base_layer() for layer in layers}
+    modules = dict.fromkeys(module for layer in layers for module in layer.modules())
+    copies: dict[int, nn.Parameter] = {}
+    with ExitStack() as stack:
+        for module in modules:
+            for name, parameter in list(module.named_parameters(recurse=False)):
+                if parameter is weight or module not in base_layers:
+                    if id(parameter) not in copies:
+                        moved = parameter.to(device)  # before the cast, which would otherwise run on the CPU
+                        copies[id(parameter)] = nn.Parameter(moved.to(torch.float32, copy=True), requires_grad=False)
+                    stack.callback(setattr, module, name, parameter)
+                    setattr(module, name, copies[id(parameter)])
+        for layer in layers:
+            layer.merge()
+            layer.merged_adapters.clear()
+    return copies[id(weight)].data
 
 
 def iterate_unique_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:

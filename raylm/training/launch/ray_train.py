@@ -129,7 +129,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         _run_train_worker,
         train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
         scaling_config=scaling_config,
-        torch_config=_configure_process_group(_select_backend(config, resources)),
+        torch_config=_configure_process_group(config, resources),
         run_config=train.RunConfig(
             name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
             storage_path=str(job.run.ray),
@@ -213,20 +213,29 @@ class _StartTimeout:
             EventsWriter(self._run_dir).write(f"waiting for {self._needed}")
 
 
-def _configure_process_group(backend: str) -> "TorchConfig":
-    """Returns Ray Train's configuration of the process group. On a cluster, each worker first selects the network
-    interface, and checks that it can reach the others."""
+def _configure_process_group(config: TrainConfig, resources: Resources) -> "TorchConfig":
+    """Returns Ray Train's configuration of the process group. On a cluster, each worker first checks its GPU, selects
+    the network interface, and checks that it can reach the others."""
     from ray.train.torch import TorchConfig
 
+    backend = _select_backend(config, resources)
     if uses_local_ray():
         return TorchConfig(backend=backend)
-    return make_torch_config(backend, _prepare_network)
+    return make_torch_config(backend, partial(_prepare_workers, use_gpu=resources.use_gpu))
 
 
-def _prepare_network(run_on_workers: Callable[..., list[Any]]) -> None:
+def _prepare_workers(run_on_workers: Callable[..., list[Any]], *, use_gpu: bool) -> None:
+    if use_gpu:
+        run_on_workers(_check_worker_gpu)
     run_on_workers(choose_interface)
     ports = run_on_workers(open_port)
     run_on_workers(check_connections, ports)
+
+
+def _check_worker_gpu() -> None:
+    from raylm.utils.device import check_gpu
+
+    check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
 
 
 def _build_trainer_class() -> "type[TorchTrainer]":
@@ -301,10 +310,9 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
     ):
         # Imported here, because the driver and Ray Train's controller import this file and need no model code.
         from raylm.training.worker.main import run_worker
-        from raylm.utils.device import check_gpu, keep_freed_memory
+        from raylm.utils.device import keep_freed_memory
 
         if data.resources.use_gpu:
-            check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
             device = ray.train.torch.get_device()
         else:
             device = torch.device("cpu")

@@ -5,11 +5,8 @@ its allocation to its last use. So no formula for activations is needed, and any
 checkpointing is supported. Memory that kernels allocate internally is not counted.
 """
 
-import inspect
-import sys
 import weakref
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -21,7 +18,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.models.attention.state_space import find_mixers
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
@@ -96,7 +92,7 @@ def trace_micro_batch(
     module.train()
     batch = _build_meta_batch(tokens, sequences, loss_tokens)
     try:
-        with autocast(precision, CPU), _use_reference_code(model), _MetaOperatorMode(loss_tokens, dtype), live:
+        with autocast(precision, CPU), _MetaOperatorMode(loss_tokens, dtype), live:
             hidden = module.compute_hidden_states(model, batch)
             activations = live.now
             forward_peak = live.peak
@@ -118,23 +114,6 @@ def trace_micro_batch(
         for parameter, data in masters.items():
             parameter.data = data
     return TracedMemory(activations - earlier_gradients, loss_peak - activations, live.peak, live.offloaded)
-
-
-@contextmanager
-def _use_reference_code(model: nn.Module) -> Iterator[None]:
-    """Within the block, state-space and linear-attention layers run transformers' own code, even if packages with
-    kernels are installed, such as flash-linear-attention. Their kernels cannot run on meta tensors.
-
-    transformers has no switch for this. It wraps the functions of a model's file when it imports the file.
-    """
-    files = {base.__module__ for mixer in find_mixers(model) for base in type(mixer).__mro__}
-    with ExitStack() as stack:
-        for file in (sys.modules[name] for name in files if name.startswith("transformers.models.")):
-            for name, function in list(vars(file).items()):
-                if inspect.isfunction(function) and function.__module__ == file.__name__:
-                    stack.callback(setattr, file, name, function)
-                    setattr(file, name, inspect.unwrap(function))
-        yield
 
 
 class _LiveMemoryMode(TorchDispatchMode):

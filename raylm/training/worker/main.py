@@ -45,7 +45,7 @@ from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
 from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
-from raylm.utils.device import resolve_precision
+from raylm.utils.device import avoid_fragmentation, resolve_precision
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import join_url
 
@@ -149,6 +149,8 @@ def run_worker(
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
     write_host(job.run.path)
+    if device.type == "cuda":
+        avoid_fragmentation()
     if events:
         events.write("loading the model")
         job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export

@@ -1,8 +1,10 @@
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -13,6 +15,8 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.launch.nodes import Resources
 from raylm.training.launch.ray_train import _build_trainer_class, _StartTimeout
 from raylm.utils.ray_internals import make_controller_callback
+from tests.conftest import PAIRS, WriteDataset
+from tests.ray_start import BIN, head_node
 
 
 @pytest.mark.parametrize("is_local", [True, False])
@@ -52,3 +56,28 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
         callback.after_controller_state_update(None, InitializingState())
     callback.after_controller_state_update(None, RunningState())
     assert timeout.waiting_since is None
+
+
+NEEDS_NO_GPU = pytest.mark.skipif(torch.cuda.is_available(), reason="PyTorch can use this machine's GPU")
+
+
+@NEEDS_NO_GPU
+def test_a_local_ray_has_no_gpu_that_pytorch_cannot_use(ray_cluster: Any) -> None:
+    """The fixture makes Ray detect one."""
+    assert "GPU" not in ray_cluster.cluster_resources()
+
+
+@NEEDS_NO_GPU
+@pytest.mark.slow
+def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
+    tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    settings = [f"model.path={tiny_model_dir}", f"data.train={write_dataset(PAIRS)}", f"run.dir={tmp_path / 'run'}"]
+    with head_node(num_cpus=2, num_gpus=1) as head:
+        environment = head.environment | {"RAY_ADDRESS": head.address}
+        command = [str(BIN / "raylm"), "train", *settings, "data.max_seq_len=128"]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert done.returncode != 0
+    assert "cannot use the GPU of this worker" in done.stderr.splitlines()[-1], done.stderr[-3000:]
+    assert "Or set cluster.use_gpu=false" in done.stderr
+    assert "start again" not in done.stderr

@@ -68,4 +68,3 @@ def test_linear_attention_is_planned_without_its_kernels(
 
     monkeypatch.setattr(modeling_qwen3_5, "torch_chunk_gated_delta_rule", call_kernel)
     assert _plan(published("qwen3_5"), "lora").activations > 0
-    assert modeling_qwen3_5.torch_chunk_gated_delta_rule is call_kernel

@@ -1,0 +1,55 @@
+"""raylm's defaults for every vLLM engine: servers, batch generation, evaluation and rollouts.
+
+vLLM's own defaults assume a CUDA toolkit and a KV cache with room for the model's whole context. With these, an engine
+needs only the driver, and starts on any device that holds its weights. The cost: a few kernels that vLLM would compile
+with nvcc on first use are replaced by its precompiled or Triton ones.
+"""
+
+import logging
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from raylm.models.folder import read_config_json
+
+logger = logging.getLogger(__name__)
+
+AS_MUCH_AS_FITS = -1
+"""vLLM's `max_model_len` for the model's own context length, or else the longest that the KV cache can hold."""
+GPU_ENVIRONMENT = {
+    "VLLM_USE_FLASHINFER_SAMPLER": "0",  # vLLM selects it even without nvcc (vllm-project/vllm#49497)
+    "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
+    "VLLM_USE_DEEP_GEMM": "0",  # FP8 products on Hopper and Blackwell
+}
+
+
+def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) -> dict[str, Any]:
+    """Sets the environment variables that the user has left unset, and returns defaults for the unset arguments.
+
+    Call it in the process that starts the engine. Only that process sees all of the user's variables, whether they come
+    from the shell, the job or the node.
+
+    folder: the model's folder or hub id.
+    arguments: engine arguments under vLLM's names. None counts as unset.
+    """
+    defaults: dict[str, Any] = {"max_model_len": AS_MUCH_AS_FITS}
+    if use_gpu:
+        for name, value in GPU_ENVIRONMENT.items():
+            os.environ.setdefault(name, value)
+        defaults["gdn_prefill_backend"] = "triton"  # linear attention, as in Qwen 3.5
+        if arguments.get("max_num_seqs") is None and _has_recurrent_state(folder):
+            # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
+            # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
+            defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
+    return {name: value for name, value in defaults.items() if arguments.get(name) is None}
+
+
+def log_context_length(model: str, num_tokens: int) -> None:
+    """Logs the context length that an engine has chosen. vLLM's own line stays in the log of the engine's process."""
+    logger.info("%s: context length %s tokens (max_model_len defaults to as much as fits)", model, f"{num_tokens:,}")
+
+
+def _has_recurrent_state(folder: str) -> bool:
+    """Returns whether a model has Mamba or linear-attention layers. They all have a setting for their convolution."""
+    config = read_config_json(folder)
+    return any("conv" in key.split("_") for key in config.get("text_config") or config)

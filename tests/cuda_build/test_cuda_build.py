@@ -1,0 +1,64 @@
+"""The packages of requirements/gpu.lock, without a GPU. Run by `make test-cuda-build`."""
+
+import inspect
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from raylm.config.shared import ModelConfig
+from raylm.models.attention.state_space import RECURRENCES, _import_fla
+from raylm.models.layerwise import run_in_fp32
+from raylm.models.load import load_as_stored
+from raylm.utils.cluster import count_usable_gpus
+from tests.cuda_build.pretended_driver import GPUS
+from tests.published import Published
+
+pytestmark = pytest.mark.cuda_build
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize("gpu", GPUS)
+def test_vllm_accepts_each_engine_and_selects_nothing_that_needs_nvcc(gpu: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.cuda_build.engine_choices", gpu, str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr[-4000:]
+    choices = json.loads((tmp_path / "choices.json").read_text())
+    if "H100" in gpu:  # which also shows that the other engines would select these without raylm's defaults
+        own = choices.pop("the user's own")
+        assert (own["needs nvcc"], own["max_model_len"]) == (["sampler", "linear attention", "FP8 products"], 4096)
+        assert own["CUDA graphs"] == "FULL_AND_PIECEWISE"
+    assert len(choices) == 7
+    for engine, found in choices.items():
+        max_model_len = 2048 if "rollouts" in engine else -1
+        graphs = "PIECEWISE" if "Qwen" in engine else "FULL_AND_PIECEWISE"
+        assert found == {"needs nvcc": [], "max_model_len": max_model_len, "CUDA graphs": graphs}, engine
+
+
+@pytest.mark.parametrize("kernel", [recurrence.kernel for recurrence in RECURRENCES.values() if recurrence.kernel])
+def test_the_kernels_of_linear_attention_have_the_arguments_that_raylm_passes(kernel: str) -> None:
+    """They also accept any other keyword, and would ignore renamed boundaries."""
+    names = list(inspect.signature(getattr(_import_fla(), kernel)).parameters)
+    assert names[:3] == ["q", "k", "v"]
+    assert {"g", "beta", "use_qk_l2norm_in_kernel", "cu_seqlens", "cu_seqlens_cpu"} <= set(names)
+
+
+def test_qwen_3_5_runs_on_a_cpu_although_its_kernels_are_installed(published: Published) -> None:
+    assert _import_fla() is not None
+    model = load_as_stored(ModelConfig(path=str(published("qwen3_5"))))
+    with run_in_fp32(model):
+        assert model(torch.arange(3, 90)[None]).logits.isfinite().all()
+
+
+def test_a_gpu_whose_driver_is_too_old_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PyTorch counts GPUs with NVML, which works with any driver."""
+    assert torch.version.cuda
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    assert count_usable_gpus() == 0
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    assert count_usable_gpus() == 1

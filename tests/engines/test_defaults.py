@@ -1,0 +1,93 @@
+"""The defaults of all engines. `make test-cuda-build` checks what vLLM's CUDA build makes of them."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from raylm.engines.defaults import prepare_engine
+from raylm.engines.vllm_engine import make_engine_environment
+from raylm.utils.cluster import WORKER_ENVIRONMENT
+from tests.published import Published
+from tests.vllm_programs import VllmPrograms
+
+
+@pytest.fixture(autouse=True)
+def own_environment() -> Iterator[None]:
+    with mock.patch.dict(os.environ):
+        for name in [name for name in os.environ if name.startswith("VLLM_USE_")]:
+            del os.environ[name]
+        yield
+
+
+def test_a_gpu_engine_samples_without_flashinfer_unless_the_user_asks_for_it(tiny_model_dir: Path) -> None:
+    from vllm import envs
+
+    assert envs.VLLM_USE_FLASHINFER_SAMPLER
+    prepare_engine(str(tiny_model_dir), {}, use_gpu=True)
+    assert not envs.VLLM_USE_FLASHINFER_SAMPLER
+    os.environ["VLLM_USE_FLASHINFER_SAMPLER"] = "1"
+    prepare_engine(str(tiny_model_dir), {}, use_gpu=True)
+    assert envs.VLLM_USE_FLASHINFER_SAMPLER
+
+
+def test_only_unset_arguments_get_a_default(tiny_model_dir: Path) -> None:
+    folder = str(tiny_model_dir)
+    assert prepare_engine(folder, {"max_model_len": None}, use_gpu=False) == {"max_model_len": -1}
+    assert prepare_engine(folder, {"max_model_len": 64}, use_gpu=True) == {"gdn_prefill_backend": "triton"}
+    assert prepare_engine(folder, {"max_model_len": 64, "gdn_prefill_backend": "flashinfer"}, use_gpu=True) == {}
+
+
+def test_a_hybrid_model_needs_no_room_for_the_states_of_256_sequences(published: Published) -> None:
+    folder = str(published("qwen3_5"))
+    assert prepare_engine(folder, {}, use_gpu=True)["compilation_config"] == {"cudagraph_mode": "PIECEWISE"}
+    assert "compilation_config" not in prepare_engine(folder, {"max_num_seqs": 32}, use_gpu=True)
+
+
+def test_an_engine_does_not_inherit_the_allocator_of_the_worker_that_starts_it(ray_cluster: Any) -> None:
+    """Expandable segments crash vLLM's tensor parallelism."""
+
+    @ray_cluster.remote(num_cpus=0, runtime_env={"env_vars": make_engine_environment(1, {}, use_gpu=True)})
+    def read_in_engine() -> list[str]:
+        return [name for name in os.environ if "ALLOC_CONF" in name]
+
+    @ray_cluster.remote(num_cpus=0, runtime_env={"env_vars": WORKER_ENVIRONMENT})
+    def run_worker() -> Any:
+        import ray
+
+        from raylm.utils.device import avoid_fragmentation
+
+        avoid_fragmentation()
+        return ray.get(read_in_engine.remote())
+
+    assert ray_cluster.get(run_worker.remote()) == []
+
+
+REPLICA = """
+import asyncio, sys
+from raylm.config.serving import ModelArgs
+from raylm.serving.replica import Replica
+
+async def main():
+    replica = Replica.__new__(Replica)
+    await replica.__init__(ModelArgs(model=sys.argv[1], kv_cache_gib=2**-10, dtype="float32"), None)
+    print("CONTEXT", await replica.read_max_model_len())
+    await replica._exit_stack.aclose()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_context_that_does_not_fit_is_shortened(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """A token takes 1 KiB of the 1 MiB: keys and values, 2 layers, 2 heads of 32 values in fp32."""
+    from raylm.config.serving import ModelArgs
+    from raylm.serving.application import make_replica_environment
+    from tests.tiny import build_tiny_model
+
+    model = build_tiny_model(tmp_path / "model", hidden_size=128, max_position_embeddings=131072)
+    output = vllm.run(REPLICA, tmp_path, str(model), **make_replica_environment(ModelArgs(model="m"), on_cpu=True))
+    assert 768 <= int(output.partition("CONTEXT ")[2].split()[0]) <= 1024

@@ -1,0 +1,80 @@
+"""State-space and linear-attention layers. tests/models/test_families.py has the documented hybrid families, and
+tests/gpu/test_rehearsal_kernels.py the path of GPUs."""
+
+import functools
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from transformers.models.qwen3_5 import modeling_qwen3_5
+
+from raylm.config.shared import ModelConfig
+from raylm.errors import ModelError
+from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY
+from raylm.models.layerwise import run_in_fp32
+from raylm.models.load import load_as_stored
+from raylm.objectives.module import LossModule, verify_model_outputs
+from tests.models.test_families import BATCH, EXPERTS, FAMILIES, IDS, _eager_losses, _model
+from tests.published import Published
+
+OTHER_FAMILIES: dict[str, dict[str, Any]] = {
+    "lfm2": {"layer_types": ["conv", "full_attention"]},
+    "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1, "mamba_d_state": 4, **EXPERTS},
+    "kimi_linear": {
+        "layer_types": ["linear_attention", "linear_attention"],
+        "mlp_layer_types": ["dense", "dense"],
+        "linear_num_heads": 2,
+        "linear_head_dim": 8,
+        "num_key_value_heads": 4,
+    },
+}
+"""One for each function that no documented family uses."""
+
+
+@pytest.mark.parametrize("family", OTHER_FAMILIES)
+def test_packed_sequences_equal_single_ones(family: str) -> None:
+    module = LossModule(_model(family, OTHER_FAMILIES[family])).eval()
+    plain = _model(family, OTHER_FAMILIES[family], "eager")
+    torch.testing.assert_close(module(BATCH)[0], _eager_losses(plain).sum(), rtol=1e-5, atol=0)
+
+
+def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
+    """An unknown recurrence would carry its state across the boundaries."""
+    pattern = re.compile(r"^@use_kernel_func_from_hub_with_fallback\(.*?^def (\w+)", re.M | re.S)
+    files = Path(transformers.__file__).parent.glob("models/*/modeling_*.py")
+    names = {name for file in files for name in pattern.findall(file.read_text())}
+    assert names == {CONVOLUTION, *RECURRENCES, *REFERENCE_ONLY}
+
+
+def test_a_mixer_with_its_own_convolution_is_refused_for_packing() -> None:
+    module = LossModule(_model("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}, "eager"))
+    with pytest.raises(ModelError, match=r"RecurrentGemmaRecurrentBlock.* apart\. Set data\.packing=false"):
+        verify_model_outputs(module, "m", packing=True)
+
+
+def test_a_prompt_as_long_as_the_last_micro_batch_is_one_sequence() -> None:
+    settings = FAMILIES["qwen3_5_text"].settings
+    module = LossModule(_model("qwen3_5_text", settings, "eager")).eval()
+    module(BATCH)
+    prompt = torch.randint(3, 64, (1, sum(map(len, IDS))))
+    expected = _model("qwen3_5_text", settings, "eager")(prompt, use_cache=True).logits
+    torch.testing.assert_close(module.model(prompt, use_cache=True).logits, expected)
+
+
+@pytest.mark.parametrize("name", [CONVOLUTION, "torch_chunk_gated_delta_rule", "torch_recurrent_gated_delta_rule"])
+def test_an_installed_kernel_gets_no_cpu_tensors(
+    name: str, published: Published, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """transformers installs kernels this way. An export is verified on the CPU, also after training on a GPU."""
+
+    @functools.wraps(getattr(modeling_qwen3_5, name))
+    def call_kernel(*args: Any, **kwargs: Any) -> None:
+        pytest.fail("a Triton kernel can't read CPU tensors")
+
+    monkeypatch.setattr(modeling_qwen3_5, name, call_kernel)
+    model = load_as_stored(ModelConfig(path=str(published("qwen3_5"))))
+    with run_in_fp32(model):
+        assert model.generate(torch.arange(3, 9)[None], min_new_tokens=2, max_new_tokens=2).shape == (1, 8)
