@@ -2,24 +2,29 @@
 
 ray job submit --working-dir . -- python -m cluster.check run.dir=/shared/runs
 
-Prints a table of the nodes, and what to do for each fault. Exit code 1 if a fault would break a run, 2 if the check
-itself cannot run. Without a cluster, it checks this machine. Its tasks reserve no CPU, so it works on a busy cluster.
+Prints a table of the nodes, the bandwidth of an all-reduce with gloo and with NCCL, and what to do for each fault. Exit
+code 1 if a fault would break a run, 2 if the check itself cannot run. Without a cluster, it checks this machine. It's
+safe on a busy cluster: its tasks reserve no CPU, and use only free GPUs.
 """
 
 import os
 import platform
+import re
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
+import time
 import tomllib
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import timedelta
 from importlib import metadata
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from packaging.requirements import Requirement
 
@@ -27,17 +32,63 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, last_line
 from raylm.runs.run_dir import locate_run_dir
+from raylm.training.launch.nodes import choose_interface
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.filesystem import resolve_filesystem
 from raylm.utils.formatting import align_columns, format_count, join_names
+from raylm.utils.ray_internals import read_free_resources
+
+if TYPE_CHECKING:
+    import torch
+    from torch.distributed import Store
 
 Report = dict[str, Any]
 """What a node has measured. It has only the key `error` if the node runs no tasks."""
 GIB = 2**30
 REPLY_S = 300
 """Maximum time in seconds for the reply of a node. Its first task waits for a copy of the working directory."""
-CONNECT_S = 60
+COLLECTIVE_S = 60
+"""Maximum time in seconds for the ranks to find each other, and for each all-reduce."""
+MESSAGE_BYTES = {"gloo": 16 * 2**20, "nccl": 256 * 2**20}
+"""Size of an all-reduce: large enough that bandwidth, not latency, determines its time."""
+NUM_ROUNDS = 5
+SLOW_GB_PER_SECOND = 5.0
+"""NCCL's bus bandwidth between nodes below which the check warns. A link of 100 Gbit/s carries up to 12.5 GB/s."""
 HEADER = ("node", "CPUs", "GPUs", "run.dir", "free", "/dev/shm", "network", "Python", "Ray", "PyTorch")
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """The process group of an all-reduce. host, port: the address of its store. node_ids: the node of each rank."""
+
+    backend: str
+    host: str
+    port: int
+    node_ids: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class AllReduce:
+    """The result of an all-reduce.
+
+    errors: a node's name -> the error of one of its ranks.
+    gb_per_second: bus bandwidth of the slowest rank, or None after an error.
+    network: NCCL's name for its transport between nodes, such as IB or Socket.
+    """
+
+    backend: str
+    num_ranks: int
+    num_nodes: int
+    errors: dict[str, str]
+    gb_per_second: float | None = None
+    network: str | None = None
+
+    def __str__(self) -> str:
+        ranks = f"{format_count(self.num_ranks, 'rank')} on {format_count(self.num_nodes, 'node')}"
+        if self.gb_per_second is None:
+            return f"{self.backend} all-reduce, {ranks}: {'failed' if self.errors else 'skipped, needs 2 ranks'}"
+        network = f" over {self.network}" if self.network and self.num_nodes > 1 else ""
+        return f"{self.backend} all-reduce, {ranks}: {self.gb_per_second:.2f} GB/s bus bandwidth{network}"
 
 
 def main(settings: Sequence[str]) -> int:
@@ -48,10 +99,13 @@ def main(settings: Sequence[str]) -> int:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
         with token_file(folder) as token:
             reports = run_on_nodes(ray, nodes, inspect_node, [(folder, token, dependencies())] * len(nodes))
-        check_network(ray, nodes, reports)
+        ranks = place_ranks(nodes, reports, read_free_resources())
+        all_reduces = [run_all_reduce(ray, backend, rank_nodes) for backend, rank_nodes in ranks.items()]
     print("\n".join(align_columns([HEADER, *map(table_row, nodes, reports)])))
+    print("", *all_reduces, sep="\n")
     expected = versions_of(dependencies())
     faults = [fault for pair in zip(nodes, reports, strict=True) for fault in find_faults(*pair, expected)]
+    faults += [fault for all_reduce in all_reduces for fault in find_network_faults(all_reduce)]
     for is_serious, text in faults:
         print(f"\n{'fault' if is_serious else 'warning'}: {text}")
     serious = sum(is_serious for is_serious, _ in faults)
@@ -60,17 +114,20 @@ def main(settings: Sequence[str]) -> int:
 
 
 def run_on_nodes(
-    ray: Any, nodes: Sequence[Any], function: Callable[..., Report], arguments: Sequence[Any]
+    ray: Any, nodes: Sequence[Any], function: Callable[..., Report], arguments: Sequence[Any], *, num_gpus: int = 0
 ) -> list[Report]:
-    """Runs a function on each node at the same time."""
+    """Runs a function on each node at the same time. Each call gets a new process, because CUDA and NCCL read their
+    environment variables only once."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    task = ray.remote(num_cpus=0, max_retries=0)(function)
+    task = ray.remote(num_cpus=0, num_gpus=num_gpus, max_retries=0, max_calls=1)(function)
     places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
     replies = [
         task.options(scheduling_strategy=place).remote(*each) for place, each in zip(places, arguments, strict=True)
     ]
-    ready, _ = ray.wait(replies, num_returns=len(replies), timeout=REPLY_S)
+    ready, late = ray.wait(replies, num_returns=len(replies), timeout=REPLY_S)
+    for reply in late:
+        ray.cancel(reply, force=True)
     reports = []
     for reply in replies:
         try:
@@ -107,7 +164,6 @@ def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
         "free": shutil.disk_usage(folder).free if Path(folder).is_dir() else None,
         "tmp_used": 1 - temporary.free / temporary.total,
         "shm": shutil.disk_usage("/dev/shm").total,
-        "network": None,
         "interface": next(
             (name for name, addresses in interfaces if address in [item.address for item in addresses]), None
         ),
@@ -147,38 +203,106 @@ def inspect_gpus() -> Report:
         return {"gpus": names, "cuda": None, "cuda_works": False}
 
 
-def check_network(ray: Any, nodes: Sequence[Any], reports: Sequence[Report]) -> None:
-    """Lets all nodes add a number with gloo, as the workers of a training do. Stores errors as `network`."""
-    able = [(node, report) for node, report in zip(nodes, reports, strict=True) if "error" not in report]
-    if len(able) < 2:
-        return
+def place_ranks(
+    nodes: Sequence[Any], reports: Sequence[Report], free: dict[str, dict[str, float]]
+) -> dict[str, list[Any]]:
+    """Returns the node of each rank, by backend. gloo has a rank on each node, and NCCL a rank on each free GPU.
+
+    free: the free resources by node id.
+    """
+    ranks: dict[str, list[Any]] = {"gloo": []}
+    for node, report in zip(nodes, reports, strict=True):
+        if "error" in report:
+            continue
+        ranks["gloo"].append(node)
+        if report["cuda_works"]:
+            num_free = int(free.get(node["NodeID"], {}).get("GPU", 0))
+            ranks.setdefault("nccl", []).extend([node] * num_free)
+    return ranks
+
+
+def run_all_reduce(ray: Any, backend: str, nodes: Sequence[Any]) -> AllReduce:
+    """Runs and times an all-reduce, connected like the workers of a training run. nodes: the node of each rank."""
+    node_ids = [node["NodeID"] for node in nodes]
+    num_nodes = len(set(node_ids))
+    if len(nodes) < 2:
+        return AllReduce(backend, len(nodes), num_nodes, {})
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # hides a warning for nodes without a name in DNS
     from torch.distributed import TCPStore
 
     host = ray.util.get_node_ip_address()
     store = TCPStore(host, 0, is_master=True, wait_for_workers=False)
-    arguments = [(host, store.port, rank, len(able), report["interface"]) for rank, (_, report) in enumerate(able)]
-    replies = run_on_nodes(ray, [node for node, _ in able], join_group, arguments)
-    for (_, report), reply in zip(able, replies, strict=True):
-        report["network"] = reply.get("error")
+    group = Group(backend, host, store.port, node_ids)
+    arguments = [(group, rank) for rank in range(len(nodes))]
+    replies = run_on_nodes(ray, nodes, join_group, arguments, num_gpus=1 if backend == "nccl" else 0)
+    names = [node["NodeManagerHostname"] for node in nodes]
+    errors = {name: reply["error"] for name, reply in zip(names, replies, strict=True) if "error" in reply}
+    if errors:
+        return AllReduce(backend, len(nodes), num_nodes, errors)
+    gb_per_second = compute_bus_bandwidth(MESSAGE_BYTES[backend], len(nodes), max(each["seconds"] for each in replies))
+    return AllReduce(backend, len(nodes), num_nodes, {}, gb_per_second, replies[0]["network"])
 
 
-def join_group(host: str, port: int, rank: int, world_size: int, interface: str | None) -> Report:
-    """Connects this node to all others."""
+def compute_bus_bandwidth(num_bytes: int, world_size: int, seconds: float) -> float:
+    """Returns the GB/s that each rank sends in a ring all-reduce, like `busbw` in NVIDIA's nccl-tests. Unlike the size
+    divided by the time, it can be compared with the speed of a link."""
+    return 2 * (world_size - 1) / world_size * num_bytes / seconds / 1e9
+
+
+def join_group(group: Group, rank: int) -> Report:
+    """Runs one rank of the all-reduce. Returns its time and NCCL's transport, or an error."""
     import torch
     import torch.distributed as dist
 
-    if interface:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-    limit = timedelta(seconds=CONNECT_S)
-    try:
-        store = dist.TCPStore(host, port, is_master=False, timeout=limit)
-        dist.init_process_group("gloo", store=store, rank=rank, world_size=world_size, timeout=limit)
-        dist.all_reduce(torch.ones(1))
-        dist.destroy_process_group()
-    except RuntimeError as error:
-        return {"error": first_line(error)}
-    return {}
+    choose_interface()
+    limit = timedelta(seconds=COLLECTIVE_S)
+    with tempfile.NamedTemporaryFile("r") as log:
+        os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=log.name)  # only its log names the transport
+        try:
+            store = dist.TCPStore(group.host, group.port, is_master=False, timeout=limit)
+            device = torch.device("cpu")
+            if group.backend == "nccl":
+                device = torch.device("cuda", share_gpus(store, group.node_ids, rank))
+                torch.cuda.set_device(device)
+            dist.init_process_group(
+                group.backend, store=store, rank=rank, world_size=len(group.node_ids), timeout=limit
+            )
+            seconds = time_all_reduce(MESSAGE_BYTES[group.backend], device)
+            dist.destroy_process_group()
+        except RuntimeError as error:
+            return {"error": " ".join(str(error).split())[:500].rstrip(".")}  # NCCL's cause is not in the first line
+        network = re.search(r"Using network (.+)", log.read())
+    return {"seconds": seconds, "network": network and network[1]}
+
+
+def share_gpus(store: "Store", node_ids: Sequence[str], rank: int) -> int:
+    """Makes the GPUs of all ranks on this node visible, as Ray Train does, so that NCCL can connect them directly.
+    Returns the index of this rank's GPU."""
+    store.set(f"gpu-{rank}", os.environ["CUDA_VISIBLE_DEVICES"])
+    local_ranks = [other for other, node_id in enumerate(node_ids) if node_id == node_ids[rank]]
+    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(store.get(f"gpu-{other}").decode() for other in local_ranks)
+    return local_ranks.index(rank)
+
+
+def time_all_reduce(num_bytes: int, device: "torch.device") -> float:
+    """Returns the median time of an all-reduce in seconds. Raises RuntimeError if a sum is wrong."""
+    import torch
+    import torch.distributed as dist
+
+    world_size = dist.get_world_size()
+    pattern = (torch.arange(num_bytes // 4, dtype=torch.int32, device=device) % 251).float()  # sums stay exact
+    expected = world_size * pattern + sum(range(world_size))
+    times = []
+    for _ in range(NUM_ROUNDS):
+        values = pattern + dist.get_rank()
+        dist.barrier()
+        start = time.perf_counter()
+        dist.all_reduce(values)
+        values[0].item()  # waits for the GPU
+        times.append(time.perf_counter() - start)
+        if not torch.equal(values, expected):
+            raise RuntimeError("the sum is wrong")
+    return statistics.median(times)
 
 
 def dependencies() -> list[str]:
@@ -214,9 +338,6 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
     if different:
         remedy = "Use one image for all nodes, or install requirements/*.lock on each."
         yield True, f"{name} has other versions: {join_names(different)}. {remedy}"
-    if report["network"]:
-        remedy = "Allow all TCP ports between the nodes. Set GLOO_SOCKET_IFNAME if the interface is wrong."
-        yield True, f"{name} cannot reach the others over {report['interface']}: {report['network']}. {remedy}"
     if node["Resources"].get("GPU") and not report["cuda_works"]:
         remedy = "Install requirements/gpu.lock and a driver that supports this version of CUDA."
         yield True, f"{name}: PyTorch (CUDA: {report['cuda']}) cannot use the GPUs {report['gpus']}. {remedy}"
@@ -226,6 +347,27 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
             "NCCL needs more for several GPUs" if is_serious else "Ray then stores objects on the disk, which is slow"
         )
         yield is_serious, f"{name}: /dev/shm is small; {reason}. Start the container with a larger --shm-size."
+
+
+def find_network_faults(result: AllReduce) -> Iterator[tuple[bool, str]]:
+    """Yields the faults of an all-reduce: whether it would break a run, and what to do."""
+    variable = f"{result.backend.upper()}_SOCKET_IFNAME"
+    for name, error in result.errors.items():
+        remedy = f"Allow all TCP ports between the nodes. Set {variable} if the interface in the table is wrong."
+        if result.backend == "nccl":
+            remedy += (
+                " If gloo works, try NCCL_IB_DISABLE=1 or NCCL_P2P_DISABLE=1 on all nodes to find the faulty link."
+            )
+        yield True, f"{name}: the {result.backend} all-reduce failed: {error}. {remedy}"
+    is_slow = result.gb_per_second is not None and result.gb_per_second < SLOW_GB_PER_SECOND
+    if is_slow and result.backend == "nccl" and result.num_nodes > 1:
+        if result.network == "Socket":
+            remedy = (
+                "It uses TCP. If the nodes have InfiniBand or RoCE, the containers need libibverbs and /dev/infiniband"
+            )
+        else:
+            remedy = "Check the rate of each link with ibstat, and select the fast adapters with NCCL_IB_HCA"
+        yield False, f"NCCL is slow between nodes, so FSDP and ZeRO will be too. {remedy} (docs/cluster.md#infiniband)."
 
 
 def table_row(node: Any, report: Report) -> tuple[str, ...]:
@@ -238,8 +380,7 @@ def table_row(node: Any, report: Report) -> tuple[str, ...]:
     gpus = f"{len(report['gpus'])} x {report['gpus'][0]}" if report["gpus"] else "0"
     free = "-" if report["free"] is None else f"{report['free'] / GIB:.0f} GiB"
     states = ["fault" if report["storage"] else "ok", free, f"{report['shm'] / GIB:.1f} GiB"]
-    network = f"{report['interface']}{': fault' if report['network'] else ''}"
-    return (*cells, gpus, *states, network, versions["python"], versions["ray"], versions["torch"])
+    return (*cells, gpus, *states, str(report["interface"]), versions["python"], versions["ray"], versions["torch"])
 
 
 if __name__ == "__main__":
