@@ -1,8 +1,9 @@
 """The sizes of published models as the content of config.json, and their planned memory. Nothing has weights."""
 
 import json
+import re
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from raylm.config.train import TrainConfig
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
@@ -107,3 +108,18 @@ def plan_memory(config: TrainConfig) -> Memory:
         alternatives=(),
     )
     return memory
+
+
+class Needs(NamedTuple):
+    """The host memory and disk space of a run."""
+
+    host_gib: int
+    disk_gib: int
+
+
+def read_lisa_needs() -> Needs:
+    """Returns what the comment of lisa_7b.yaml asks for. Planning it takes too long for the fast tests."""
+    text = (Path(__file__).parents[1] / "examples/methods/lisa_7b.yaml").read_text()
+    match = re.search(r"(\d+) GiB of host memory.* (\d+) GiB of disk space", text, re.DOTALL)
+    assert match
+    return Needs(*map(int, match.groups()))

@@ -7,10 +7,14 @@ FROM python:3.11-slim-bookworm AS flash-attn-false
 ARG DEVICE=cpu
 ENV HOME=/home/raylm PATH=/home/raylm/app/.venv/bin:$PATH PIP_NO_CACHE_DIR=1 UV_NO_CACHE=1
 
-# PyTorch, Triton and vLLM compile kernels at run time. KubeRay's probes need wget, `ray up` needs rsync.
+# PyTorch, Triton and vLLM compile kernels at run time. That needs g++ and Python's headers, which the base image has:
+# Debian's python3-dev is for another Python. Without the ibverbs libraries, NCCL silently uses TCP instead of InfiniBand
+# or RoCE. KubeRay's probes need wget, `ray up` needs rsync.
 # hadolint ignore=DL3008
-RUN apt-get update && apt-get install --yes --no-install-recommends g++ make rsync wget \
-    && rm -rf /var/lib/apt/lists/*
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends g++ ibverbs-providers libibverbs1 make rsync wget \
+    && rm -rf /var/lib/apt/lists/* \
+    && test -f "/usr/local/include/python${PYTHON_VERSION%.*}/Python.h"
 
 # `ray up` uses login shells, which reset PATH.
 RUN useradd --create-home --uid 1000 raylm && install --directory --owner raylm /home/raylm/app \

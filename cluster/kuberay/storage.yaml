@@ -8,4 +8,4 @@ spec:
   # storageClassName: efs # default: the class of your cluster. Many default classes, such as EBS, refuse ReadWriteMany
   resources:
     requests:
-      storage: 200Gi
+      storage: 200Gi # enough for one run of examples/methods/lisa_7b.yaml

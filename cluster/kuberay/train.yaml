@@ -39,6 +39,7 @@ spec:
         replicas: 2
         minReplicas: 2
         maxReplicas: 2
+        rayStartParams: {object-store-memory: "5000000000"} # bytes of the pod's memory; Ray's default is 30%
         template:
           spec:
             containers:
@@ -47,6 +48,7 @@ spec:
                 env: *env
                 volumeMounts: *mounts
                 resources:
-                  limits: {cpu: 4, memory: 16Gi} # with GPUs, add nvidia.com/gpu: 1
+                  # Enough for examples/methods/lisa_7b.yaml. For tiny.yaml, 16Gi is plenty.
+                  limits: {cpu: 4, memory: 48Gi} # with GPUs, add nvidia.com/gpu: 1
             securityContext: *security
             volumes: *volumes

@@ -36,9 +36,9 @@ available_node_types:
   gpu:
     min_workers: 1
     max_workers: 4
-    resources: {CPU: 8, GPU: 1}
+    resources: {CPU: 16, GPU: 1}
     node_config:
-      InstanceType: g6.2xlarge # one L4 with 24 GB
+      InstanceType: g6.4xlarge # one L4 with 24 GB, and 64 GiB of host memory for examples/methods/lisa_7b.yaml
       ImageId: *ami
       InstanceMarketOptions: {MarketType: spot} # a run continues after a node is lost
       BlockDeviceMappings: *disk

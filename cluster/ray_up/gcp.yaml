@@ -39,9 +39,9 @@ available_node_types:
   gpu:
     min_workers: 1
     max_workers: 4
-    resources: {CPU: 8, GPU: 1}
+    resources: {CPU: 16, GPU: 1}
     node_config:
-      machineType: g2-standard-8 # one L4 with 24 GB
+      machineType: g2-standard-16 # one L4 with 24 GB, and 64 GiB of host memory for examples/methods/lisa_7b.yaml
       disks: *disk
       # Spot nodes: a run continues after a node is lost
       scheduling: {provisioningModel: SPOT, instanceTerminationAction: DELETE, onHostMaintenance: TERMINATE}

@@ -14,4 +14,7 @@ docker:
     - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time for a checkpoint after `ray job stop`; Ray's default is 3
     - --env=HF_HOME=/shared/huggingface
     - --volume=/shared:/shared
+    # With InfiniBand or RoCE, add these two options. Without them, NCCL uses TCP.
+    # - --device=/dev/infiniband
+    # - --ulimit=memlock=-1
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}

@@ -2,6 +2,7 @@
 # LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. The planner gives 18.8 GiB for one block and at most
 # 21.4 for two, and 35 GiB of host memory (docs/lisa.md). To check this on any machine:
 #   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5
+# The download, the checkpoints and the export need up to 160 GiB of disk space.
 model:
   path: meta-llama/Llama-2-7b-hf
 data:

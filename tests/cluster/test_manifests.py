@@ -15,6 +15,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
 from raylm.utils.ray_jobs import STOP_WAIT_VARIABLE
+from tests.real_sizes import GIB, read_lisa_needs
 
 ROOT = Path(__file__).parents[2]
 CRDS = Path(os.environ.get("RAYLM_SHARED", "/nonexistent")) / "kuberay-crds"
@@ -23,6 +24,12 @@ IMAGE = f"raylm:{raylm.__version__}"
 APP = "/home/raylm/app"
 """Folder of the checkout in the image."""
 RAY = re.search(r"^ray==(.*)", (ROOT / "requirements/cpu.lock").read_text(), re.MULTILINE)
+MACHINES = {"g6.2xlarge": (8, 32), "g6.4xlarge": (16, 64), "g2-standard-8": (8, 32), "g2-standard-16": (16, 64)}
+"""Machine type with one L4 -> its CPUs and its host memory in GiB, from the providers' tables."""
+RUNTIME_GIB = 3
+"""Margin for the host memory of Ray's own processes, CUDA and NCCL, which the planner doesn't count."""
+NODE_DISK_GB = 100 + 2 * 10
+"""A machine image with NVIDIA's tools, and the container image with the GPU packages: downloaded and unpacked."""
 
 
 def _variants() -> dict[str, Any]:
@@ -120,6 +127,43 @@ def test_ray_accepts_the_files_of_ray_up(name: str) -> None:
     validate_config(prepare_config(config))
     assert config["docker"]["image"] == IMAGE
     assert f"--env={STOP_WAIT_VARIABLE}=600" in config["docker"]["run_options"]
+
+
+def _compute_worker_gib(memory_gib: float, object_store_gib: float) -> float:
+    """Returns the host memory that's left beside a full object store, before Ray kills workers at 95% of the memory."""
+    return 0.95 * memory_gib - object_store_gib - RUNTIME_GIB
+
+
+@pytest.mark.parametrize("name", ["aws", "gcp"])
+def test_a_cloud_node_fits_lisa_7b(name: str) -> None:
+    """`ray up` makes /dev/shm as large as the object store. Downloads and runs are on the file server."""
+    from ray._private.ray_constants import DEFAULT_OBJECT_STORE_MEMORY_PROPORTION
+
+    config = yaml.safe_load((ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8"))
+    node_type = config["available_node_types"]["gpu"]
+    node = node_type["node_config"]
+    if name == "aws":
+        num_cpus, memory_gib = MACHINES[node["InstanceType"]]
+        disk_gb = node["BlockDeviceMappings"][0]["Ebs"]["VolumeSize"]
+    else:
+        num_cpus, memory_gib = MACHINES[node["machineType"]]
+        disk_gb = node["disks"][0]["initializeParams"]["diskSizeGb"]
+    object_store_gib = DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * memory_gib
+    assert node_type["resources"] == {"CPU": num_cpus, "GPU": 1}
+    assert _compute_worker_gib(memory_gib, object_store_gib) >= read_lisa_needs().host_gib
+    assert disk_gb >= NODE_DISK_GB
+    assert {"--env=HF_HOME=/shared/huggingface", "--volume=/shared:/shared"} <= set(config["docker"]["run_options"])
+
+
+def test_a_training_pod_and_the_shared_volume_fit_lisa_7b() -> None:
+    """KubeRay mounts /dev/shm itself. The object store in it counts toward the pod's memory limit."""
+    needs = read_lisa_needs()
+    [group] = _cluster(VARIANTS["train"])["workerGroupSpecs"]
+    memory_gib = int(group["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"].removesuffix("Gi"))
+    object_store_gib = int(group["rayStartParams"]["object-store-memory"]) / GIB
+    assert _compute_worker_gib(memory_gib, object_store_gib) >= needs.host_gib
+    storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
+    assert int(storage["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) >= needs.disk_gib
 
 
 def _strict(schema: Any) -> Any:

@@ -6,7 +6,9 @@ import pytest
 from transformers import LlamaConfig
 
 import raylm
+from raylm.config.trainer import CheckpointConfig
 from raylm.training.planning.plan import Plan
+from tests.real_sizes import read_lisa_needs
 from tests.tiny import build_tokenizer
 
 ROOT = Path(__file__).parents[3]
@@ -24,6 +26,13 @@ def _plan(folder: Path, sizes: dict[str, int], *settings: str) -> Plan:
     paths = [f"model.path={folder / 'model'}", f"run.dir={folder / 'run'}", "data.cache=false"]
     paths.append(f"data.train={ROOT / 'examples/data/identity.json'}")
     return raylm.plan(ROOT / "examples/methods/lisa_7b.yaml", [*paths, *settings], memory_gib=22.5)
+
+
+def _count_disk_bytes(plan: Plan) -> int:
+    """Returns the size of the download in 16 bits, the checkpoints, and an export that is widened to fp32."""
+    checkpoint = 4 * plan.trainable_parameters + plan.chosen.optimizer
+    num_checkpoints = CheckpointConfig().keep_last + 2  # also the best, and the next while it's being written
+    return 2 * plan.parameters + num_checkpoints * checkpoint + 4 * plan.parameters
 
 
 def test_parked_blocks_need_two_bytes_on_the_device_and_four_on_the_host(tmp_path: Path) -> None:
@@ -48,6 +57,9 @@ def test_llama_2_7b_has_the_documented_peak(tmp_path: Path, settings: tuple[str,
     assert plan.parameters == 6_738_415_616
     assert round(plan.chosen.peak / GIB, 1) == peak_gib
     assert plan.chosen.activations < GIB, "the accumulated gradients are no activations"
+    needs = read_lisa_needs()  # tests/cluster/test_manifests.py compares them with the cluster files
+    assert round(plan.node_bytes / GIB) <= needs.host_gib
+    assert 0.9 * needs.disk_gib < _count_disk_bytes(plan) / GIB <= needs.disk_gib
 
 
 @pytest.mark.slow
