@@ -1,4 +1,5 @@
-# Needs Linux on x86-64, CPython 3.11 to 3.13, make and g++. Works with and without a GPU. See docs/installation.md.
+# Needs Linux on x86-64, CPython 3.11 to 3.13 with its headers (python3-dev), make and g++.
+# Works with and without a GPU. See docs/installation.md.
 # PYTHON is the first one that starts and can create an environment: pyenv has commands for versions that are not active.
 IS_SUPPORTED := import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 14))
 PYTHON ?= $(shell for python in python3.11 python3.12 python3.13 python3; do \
