@@ -3,6 +3,8 @@
 # Memory is planned, not measured: 14.9 GiB for the weights, 19.5 GiB at the peak, without CUDA's own memory.
 # The weights include the frozen towers for images and audio, with the default sizes of transformers.
 #   raylm train examples/recipes/gemma4_e4b.yaml data.train=YOUR_FILE
+# Serve the result on a 24 GB GPU (14.8 GiB of weights):
+#   raylm serve runs/gemma4_e4b
 model:
   path: google/gemma-4-E4B-it
 data:

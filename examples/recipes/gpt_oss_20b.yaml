@@ -4,6 +4,9 @@
 # Needs the extra `quantization`. The first run converts the MXFP4 files to bf16, which needs 39 GiB of disk
 # space, and the exported model needs as much again.
 #   raylm train examples/recipes/gpt_oss_20b.yaml data.train=YOUR_FILE
+# Serve the result on a 24 GB GPU (12.8 GiB of weights), as an adapter on the original MXFP4 files. Clients request
+# the model `adapter`. With expert_rank, serve runs/gpt_oss_20b instead, which needs an 80 GB GPU.
+#   raylm serve openai/gpt-oss-20b --adapter runs/gpt_oss_20b/adapter
 model:
   path: openai/gpt-oss-20b
 data:

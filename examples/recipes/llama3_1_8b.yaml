@@ -3,6 +3,8 @@
 # Memory is planned, not measured: 15.1 GiB for the weights, 17.8 GiB at the peak, without CUDA's own memory.
 # The model is gated: accept its license on the hub, and run `hf auth login`.
 #   raylm train examples/recipes/llama3_1_8b.yaml data.train=YOUR_FILE
+# Serve the result on a 24 GB GPU (15.0 GiB of weights):
+#   raylm serve runs/llama3_1_8b
 model:
   path: meta-llama/Llama-3.1-8B-Instruct
 data:

@@ -4,6 +4,11 @@
 # Needs the extra `quantization`. The experts are stored in 4 bits, and the adapters train attention.
 # Loading the experts needs 54 GiB of host memory, or else as much disk space in run.dir. The plan omits this.
 #   raylm train examples/recipes/qwen3_30b_a3b.yaml data.train=YOUR_FILE
+# Serve the result on a 24 GB GPU (15.6 GiB of weights), as an adapter on Qwen's 4-bit model. Clients request the
+# model `adapter`. Without lora_target_modules, vLLM reserves 3 GiB for adapters on the experts. With expert_rank,
+# serve runs/qwen3_30b_a3b instead, which needs an 80 GB GPU.
+#   raylm serve Qwen/Qwen3-30B-A3B-GPTQ-Int4 --adapter runs/qwen3_30b_a3b/adapter \
+#     'engine.lora_target_modules=[qkv_proj, o_proj]'
 model:
   path: Qwen/Qwen3-30B-A3B
 data:

@@ -4,6 +4,10 @@
 # Needs the extra `quantization`. Install flash-linear-attention and causal-conv1d. The plan is for
 # transformers' reference code, which is much slower.
 #   raylm train examples/recipes/qwen3_5_27b.yaml data.train=YOUR_FILE
+# Serve the result on a 32 GB GPU (17.3 GiB of weights). The export has 51 GiB, so quantize it first, which runs on
+# the CPU. vLLM's default of 256 sequences needs too much memory for the state of linear attention.
+#   raylm export runs/qwen3_5_27b --quantize runs/qwen3_5_27b-int4 type=int4
+#   raylm serve runs/qwen3_5_27b-int4 engine.max_num_seqs=32
 model:
   path: Qwen/Qwen3.5-27B
 data:

@@ -4,6 +4,9 @@
 # The plan is for bf16. Older GPUs of this size, such as the T4, lack it and use fp16, which was not planned.
 # Install flash-linear-attention and causal-conv1d. The plan has transformers' reference code, which is much slower.
 #   raylm train examples/recipes/qwen3_5_4b.yaml data.train=YOUR_FILE
+# Serve the result on a 16 GB GPU (8.5 GiB of weights). vLLM's default of 256 sequences needs too much memory for
+# the state of linear attention.
+#   raylm serve runs/qwen3_5_4b engine.max_num_seqs=32
 model:
   path: Qwen/Qwen3.5-4B
 data:

@@ -1,13 +1,24 @@
 """The recipes of examples/recipes: planned with the sizes of their models."""
 
 import re
+import shlex
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
+from raylm.cli import parse
 from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig, load_serve_config
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
+from raylm.models.load import build_meta_model
+from raylm.runs.run_dir import RunDir
+from raylm.weights.quantization.int4_int8_fp8 import find_linear_layers
 from tests.real_sizes import CONFIGS, GIB, plan_memory, write_config
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples/recipes"
@@ -16,6 +27,17 @@ GPU_GIB = {16: 14.5, 24: 22.0, 32: 31.0}
 """Size of a GPU in GB -> the least memory that common GPUs of this size have, such as the T4, L4 and RTX 5090."""
 CUDA_GIB = 1.5
 """Margin for CUDA's context, the workspaces of its libraries, and fragmentation."""
+VLLM_SHARE = 0.92
+VLLM_SEQUENCES = 256
+"""vLLM's defaults of `gpu_memory_utilization`, and of `max_num_seqs` on these GPUs."""
+ENGINE_GIB = 3.0
+"""Margin for an engine's activations and CUDA graphs (2 GiB), and for a KV cache of several thousand tokens."""
+INT4_BYTES = 0.5 + 2 / 128
+PUBLISHED_4_BIT = {
+    "openai/gpt-oss-20b": ("openai/gpt-oss-20b", r"experts\.\w+_proj$", 0.5 + 1 / 32),
+    "Qwen/Qwen3-30B-A3B-GPTQ-Int4": ("Qwen/Qwen3-30B-A3B", r"_proj(\.weight)?$", 0.5 + 2.5 / 128),
+}
+"""Hub id -> the model that it stores, a pattern for its 4-bit weights, and their bytes including the scales."""
 
 
 def _read_comment(name: str) -> tuple[str, ...]:
@@ -32,6 +54,52 @@ def test_a_recipe_fits_its_gpu_and_is_in_the_docs(name: str) -> None:
     assert float(peak) + CUDA_GIB <= GPU_GIB[int(gpu)]
     method = load_config(TrainConfig, FOLDER / f"{name}.yaml").training.method
     assert f"/{name}.yaml) | `{method}` | {gpu} GB | {weights} | {peak} |" in (ROOT / "docs/models.md").read_text()
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_path: Path) -> None:
+    text = (FOLDER / f"{name}.yaml").read_text()
+    config = load_config(TrainConfig, FOLDER / f"{name}.yaml")
+    model = build_meta_model(ModelConfig(path=str(write_config(config.model.path, tmp_path))))
+    lines = re.findall(r"^#   raylm (?!train)(.*)", text.replace("\\\n#", ""), re.MULTILINE)
+    *exports, serve = [parse(shlex.split(line)) for line in lines]
+    server = load_serve_config(serve.model, serve.overrides)
+    sizes = {key: weight.numel() for key, weight in model.named_parameters()}
+    quantized_bytes = {}
+    if serve.adapter:
+        original, pattern, num_bytes = PUBLISHED_4_BIT[server.model]
+        assert (original, Path(serve.adapter)) == (config.model.path, RunDir(Path(config.run.dir)).adapter)
+        quantized_bytes = {key: num_bytes for key in sizes if re.search(pattern, key)}
+    elif exports:
+        assert [(export.model, export.quantize) for export in exports] == [
+            (config.run.dir, [server.model, "type=int4"])
+        ]
+        quantized_bytes = {f"{layer}.weight": INT4_BYTES for layer in find_linear_layers(model)}
+    else:
+        assert server.model == config.run.dir
+    weights = sum(size * quantized_bytes.get(key, 2) for key, size in sizes.items())
+    reserved = _count_state_bytes(model, server)
+    if serve.adapter and "lora_target_modules" not in server.engine:
+        reserved += _count_expert_adapter_bytes(model, config.lora_or_default.rank)
+    gpu, *_ = _read_comment(name)
+    assert f"Serve the result on a {gpu} GB GPU ({weights / GIB:.1f} GiB of weights)" in text
+    assert (weights + reserved) / GIB + ENGINE_GIB <= VLLM_SHARE * GPU_GIB[int(gpu)]
+
+
+def _count_state_bytes(model: "PreTrainedModel", server: ServeConfig) -> int:
+    """Returns the cache without which vLLM refuses to start a model with linear attention: a block for each sequence.
+    A block has the fp32 state of as many layers as have full attention."""
+    sizes = model.config.get_text_config()
+    if "linear_attention" not in getattr(sizes, "layer_types", ()):
+        return 0
+    state = 4 * sizes.linear_num_value_heads * sizes.linear_key_head_dim * sizes.linear_value_head_dim
+    return server.engine.get("max_num_seqs", VLLM_SEQUENCES) * sizes.layer_types.count("full_attention") * state
+
+
+def _count_expert_adapter_bytes(model: "PreTrainedModel", rank: int) -> int:
+    """Returns vLLM's two slots for adapters on experts, in bf16. It reserves them even if no adapter uses them."""
+    stacks = [weight.shape for weight in model.parameters() if weight.ndim == 3]
+    return 2 * 2 * rank * sum(num_experts * (rows + columns) for num_experts, rows, columns in stacks)
 
 
 def test_the_recipe_of_qwen_3_moe_names_the_host_memory_for_its_experts() -> None:
