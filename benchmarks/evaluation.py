@@ -21,7 +21,7 @@ from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.resolve import list_files
-from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question, read_questions
 
 BATCH_SIZES = (1, 8, 32)
@@ -54,7 +54,7 @@ def accuracy(questions: list[Question], scores: list[list[float]], *, per_charac
 
 
 def compare(
-    scorer: LoglikelihoodScorer, harness: Any, task: TaskConfig, questions: list[Question], num_rounds: int
+    scorer: LocalScorer, harness: Any, task: TaskConfig, questions: list[Question], num_rounds: int
 ) -> dict[str, object]:
     """Scores the questions with both tools in each round."""
     scores: dict[str, list[list[float]]] = {}
@@ -103,7 +103,7 @@ def main() -> None:
     prompt = "{{ query }}" + ("" if name == "openbook_qa" else "\nAnswer:")
     data = SourceConfig(path=f"{options.data}/{name}.jsonl")
     task = TaskConfig(data=data, prompt=prompt, choices="choices", answer="gold")
-    scorer = LoglikelihoodScorer(EvaluateConfig(model=options.model, tasks=(name,), precision="fp32"), [])
+    scorer = LocalScorer(EvaluateConfig(model=options.model, tasks=(name,), precision="fp32"), [])
     scorer.load(options.model, needs_chat=False)
     harness = HFLM(pretrained=options.model, dtype="float32", device=str(scorer._device), batch_size=1)
     questions = read_questions(name, task, list_files([task.data]), options.rows)

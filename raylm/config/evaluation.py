@@ -114,7 +114,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """With `rewards`: maximum length of a completion in tokens."""
     system: str | None = None
     """System prompt for conversations and chat tasks that have none. Both models get it. Default: the `data.system`
-    exported with `model`, unless that is a server."""
+    exported with `model`. That of a server is known only for losses and tasks with choices."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
@@ -128,7 +128,7 @@ class EvaluateConfig(ActorPlacementConfig):
     overwrite: bool = False
     """Replace results of another version of the model, the data or the task. Results that are still valid are kept."""
     resume: bool = False
-    """Keep the completions that a server gave to an interrupted evaluation. Set it only if the URL still serves the
+    """Keep the results that a server gave to an interrupted evaluation. Set it only if the URL still serves the
     same model. Other models always resume."""
     template: str = "auto"
     """Chat template, as `data.template`."""
@@ -137,7 +137,8 @@ class EvaluateConfig(ActorPlacementConfig):
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum number of tokens of a row. Longer ones are counted and not scored. Default: the model's maximum."""
+    """Maximum number of tokens of a row. Longer ones are counted and not scored. Default: the longest that the
+    model or its server accepts."""
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Precision of the arithmetic, as `training.precision`."""
     num_replicas: int = Field(default=1, ge=1)
@@ -146,9 +147,12 @@ class EvaluateConfig(ActorPlacementConfig):
     """Allow tasks that run generated code, such as `humaneval`."""
     api_key_env: str = "OPENAI_API_KEY"
     """Environment variable with the API key, if the model is the URL of a server."""
+    tokenizer: Annotated[Location, Field(min_length=1)] | None = None
+    """Run directory, folder or hub id with the tokenizer and chat template of a served model or adapter, for losses and
+    tasks with choices. The weights aren't needed. Default: the path or hub id that the server has loaded."""
     request_options: dict[str, Any] = {"temperature": 0}
     """Parameters of the requests to a server. Set {} if it does not support a temperature. null omits a parameter that
-    raylm would send."""
+    raylm would send. Losses and tasks with choices use only `extra_headers`, `extra_query` and `timeout`."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
 

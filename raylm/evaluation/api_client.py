@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, urljoin, urlsplit
 
 from raylm.config.engine import check_no_secrets
 from raylm.errors import ConfigError, ServingError, first_line
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 BATCH_ROWS = 16
 """Rows that are sent and stored at once."""
-_NUM_REQUESTS = 8
+NUM_REQUESTS = 8
+"""Requests that are in flight at the same time."""
 _TOO_LONG = re.compile(
     r"context[ _](length|window|size)|maximum model length|too long|too many tokens|input token count", re.IGNORECASE
 )
@@ -74,12 +75,12 @@ class ApiClient:
             base_url=self.url, api_key=api_key, max_retries=5, default_headers=headers, default_query=query
         )
 
-    def list_models(self) -> list[str]:
-        """Returns the names of the models. Raises ServingError."""
+    def list_models(self) -> list["Model"]:
+        """Returns the entries of /v1/models. Raises ServingError."""
         import openai
 
         try:
-            return [model.id for model in self._request_models()]
+            return self._request_models()
         except openai.APIError as error:
             raise self._explain_error(error) from None
 
@@ -128,12 +129,35 @@ class ApiClient:
             raise RowRefused("refused", f"the server has stopped the completion: {choices[0].finish_reason}.")
         return choices[0]
 
+    def post(self, route: str, body: Mapping[str, Any], options: Mapping[str, Any], *, field: str) -> Any:
+        """Sends a request that OpenAI's client has no types for, and returns one field of the JSON response.
+
+        route: relative to the URL, such as `completions` or `../tokenize`.
+        options: as for `complete`, but only the headers, the query and the timeout are used.
+        Raises RowRefused, and ServingError for errors that do not depend on the body.
+        """
+        import openai
+
+        client = self._openai.with_options(
+            default_headers=options.get("extra_headers"),
+            default_query=options.get("extra_query"),
+            timeout=options.get("timeout") or openai.NOT_GIVEN,
+        )
+        url = urljoin(f"{self.url.rstrip('/')}/", route)
+        try:
+            response = client.post(url, body=body, cast_to=object)
+        except openai.APIError as error:
+            raise self._build_refusal(error) or self._explain_error(error, url) from None
+        if not isinstance(response, dict) or field not in response:
+            raise ServingError(url, f"its response has no {field}.", "Check the URL, which usually ends in /v1.")
+        return response[field]
+
     def request_all(
         self,
         rows: Sequence[Line],
         request: Callable[[Line], Line],
         result_log: ResultLog,
-        num_requests: int = _NUM_REQUESTS,
+        num_requests: int = NUM_REQUESTS,
     ) -> None:
         """Calls `request` for each row without a result, in several threads, and logs the results. Raises
         ServingError."""
@@ -168,7 +192,7 @@ class ApiClient:
             return RowRefused("refused", problem)
         return None
 
-    def _explain_error(self, error: "APIError") -> ServingError:
+    def _explain_error(self, error: "APIError", url: str | None = None) -> ServingError:
         status = getattr(error, "status_code", None)
         if status is None:
             problem = "does not respond"
@@ -189,7 +213,7 @@ class ApiClient:
         else:
             problem = "refuses the request"
             remedy = f"Check {self._options_setting}, and run the same command again."
-        return ServingError(self.url, f"{problem} ({self._format_reason(error)}).", remedy)
+        return ServingError(url or self.url, f"{problem} ({self._format_reason(error)}).", remedy)
 
     def _format_reason(self, error: "APIError") -> str:
         """Returns the status and the message of an error, without secrets that the server repeats."""

@@ -15,7 +15,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError
-from raylm.evaluation.loglikelihood import LoglikelihoodScorer, choose_precision
+from raylm.evaluation.local_scorer import LocalScorer, choose_precision
 from raylm.evaluation.run import BATCH_ROWS
 from raylm.evaluation.tasks import read_source_rows
 from raylm.models.layerwise import upcast_weights
@@ -63,7 +63,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     model_config = ModelConfig(path=str(folder))
     device = torch.device("cpu")
     precision = choose_precision(config.precision, str(folder), device)
-    scorer = LoglikelihoodScorer(config, files)
+    scorer = LocalScorer(config, files)
     scorer.load_tokenizer(model_config, needs_chat=False)
     use = make_command_model_use(model_config, config.max_seq_len, scores=False)
     use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts

@@ -1,11 +1,11 @@
 """Log-likelihoods of the choices of questions, and of the assistant turns in dataset rows.
 
-Sequences are packed without padding, as in training. The choices of a question share its text, so the text is computed
-only once (objectives/shared_prefix.py). Only scored tokens reach the output layer.
+This module decides which tokens are scored, so they are the same wherever the model runs: in this process
+(local_scorer.py) or behind a server (server_scorer.py).
 """
 
-import logging
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,28 +13,16 @@ import numpy as np
 
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.config.shared import ModelConfig
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
-from raylm.engines.precision import find_probe
 from raylm.evaluation.tasks import Question, SourceRow, build_messages
 from raylm.inference.result_log import Line
-from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
-    import torch
-    from torch import Tensor
-    from transformers import PreTrainedModel
+    from raylm.data.tokenization.source import TokenizerSource
 
-    from raylm.data.batching.batch import PackedBatch
-    from raylm.objectives.module import LossModule
-
-logger = logging.getLogger(__name__)
-
-CHUNK_TOKENS = 512
-"""Number of scored tokens whose logits exist at the same time."""
 SHOWN_CHARS = 300
 """Length of the beginning of a dataset row in its result."""
 
@@ -50,83 +38,13 @@ class Likelihood:
     is_greedy: bool
 
 
-class LoglikelihoodScorer:
-    """A model that scores rows and questions."""
+class LoglikelihoodScorer(ABC):
+    """Turns rows and questions into tokens, and their log-likelihoods into results. A subclass runs the model."""
 
-    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile], *, needs_gpu: bool = False) -> None:
-        """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
-        import torch
-
+    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile]) -> None:
+        """files: files of all datasets."""
         self._config = config
         self._files = files
-        self._needs_gpu = needs_gpu
-        self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-        self._module: LossModule | None = None
-        self._run: Callable[[PackedBatch], Any] | None = None
-
-    def load(self, folder: str, needs_chat: bool) -> None:
-        """Loads a model in place of the previous one. needs_chat: whether a task needs the chat template.
-
-        Raises ModelError, if possible before reading the weights, and ClusterError if the GPU cannot be used.
-        """
-        from raylm.objectives.load import freeze_model, load_checked
-        from raylm.objectives.roles import make_command_model_use
-        from raylm.utils.device import check_gpu
-
-        if self._needs_gpu:
-            check_gpu("raylm evaluate")
-        model_config = ModelConfig(path=folder)
-        self.load_tokenizer(model_config, needs_chat)
-        precision = choose_precision(self._config.precision, folder, self._device)
-        # Frees the memory of the previous model, to which both refer.
-        self._module = None
-        self._run = None
-        use = make_command_model_use(model_config, self._config.max_seq_len, scores=False)
-        module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
-        self.use_module(module, module, precision, self._device)
-
-    def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool) -> None:
-        """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
-        from raylm.data.batching.prefetch import BatchReader
-        from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
-        from raylm.data.tokenization.row_renderer import detect_added_bos
-        from raylm.data.tokenization.source import build_row_tokenizer
-        from raylm.models.rope import get_max_positions
-        from raylm.objectives.load import check_model_use, locate_tokenizer
-        from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
-
-        config = self._config
-        pretrained_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=False))
-        source = locate_tokenizer(model_config)
-        self._tokenizer = source.load()
-        self._bos = detect_added_bos(self._tokenizer)
-        self._template = None
-        if needs_chat:
-            self._template = load_chat_template(
-                config.template, self._tokenizer, source.name, config.chat_template_kwargs
-            )
-        markers = find_reasoning_markers([], self._tokenizer, model_config.path, config.chat_template_kwargs)
-        self._completion_reader = CompletionReader(self._tokenizer, markers)
-        self._max_seq_len = config.max_seq_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
-        data = DataConfig(
-            train=config.data or "none",
-            template=config.template,
-            chat_template_kwargs=config.chat_template_kwargs,
-            role_map=config.role_map,
-            system=config.system,
-            max_seq_len=self._max_seq_len,
-        )
-        self._row_tokenizer = build_row_tokenizer(self._files, data, source, self._tokenizer)
-        self._image_reader = BatchReader(model_config)
-
-    def use_module(
-        self, module: "LossModule", forward: Callable[["PackedBatch"], Any], precision: str, device: "torch.device"
-    ) -> None:
-        """Uses a model that is already loaded, such as one in training. forward: runs the module on a batch."""
-        self._module = module
-        self._run = forward
-        self._precision = precision
-        self._device = device
 
     def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
         """Scores questions, or rows of a dataset if there is no task."""
@@ -137,8 +55,7 @@ class LoglikelihoodScorer:
         import pyarrow as pa
 
         from raylm.data.sources.raw_tables import build_raw_table
-        from raylm.models.greedy import generate_greedy_completions, split_last_turn
-        from raylm.utils.device import autocast
+        from raylm.models.greedy import build_samples, split_last_turn
 
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
         sequences = self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist()
@@ -166,11 +83,7 @@ class LoglikelihoodScorer:
                 sample_turns[line["id"]] = parts
         for line, (likelihood,) in zip(group_lines, self._compute_likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
-        assert self._module is not None
-        with autocast(self._precision, self._device):
-            samples = generate_greedy_completions(
-                self._module.model, self._tokenizer, sample_turns.values(), self._completion_reader.show
-            )
+        samples = build_samples(self._generate, self._tokenizer, sample_turns.values(), self._completion_reader.show)
         for number, sample in zip(sample_turns, samples, strict=True):
             lines[number] |= {
                 "prompt": sample["prompt"],
@@ -192,6 +105,45 @@ class LoglikelihoodScorer:
             num_tokens = len(pairs[question.expected][1])
             lines.append({**_choose_answer(task, question, next(scores)), "tokens": num_tokens})
         return lines
+
+    @abstractmethod
+    def _score_packs(self, packs: Sequence[Sequence[Group]]) -> Iterable[list[Likelihood]]:
+        """Returns the likelihoods of all sequences in each pack. A pack has the tokens for one forward pass."""
+
+    @abstractmethod
+    def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
+        """Returns the token ids of a short greedy completion for each prompt. ends: the tokens that end one."""
+
+    def _use_tokenizer(self, source: "TokenizerSource", max_seq_len: int, *, needs_chat: bool, text_only: bool) -> None:
+        """Loads the model's tokenizer and chat template. Raises ModelError.
+
+        needs_chat: whether a task needs the chat template.
+        text_only: whether to reject rows with images.
+        """
+        from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
+        from raylm.data.tokenization.row_renderer import detect_added_bos
+        from raylm.data.tokenization.source import build_row_tokenizer
+
+        config = self._config
+        self._tokenizer = source.load()
+        self._bos = detect_added_bos(self._tokenizer)
+        self._template = None
+        if needs_chat:
+            self._template = load_chat_template(
+                config.template, self._tokenizer, source.name, config.chat_template_kwargs
+            )
+        markers = find_reasoning_markers([], self._tokenizer, source.name, config.chat_template_kwargs)
+        self._completion_reader = CompletionReader(self._tokenizer, markers)
+        self._max_seq_len = max_seq_len
+        data = DataConfig(
+            train=config.data or "none",
+            template=config.template,
+            chat_template_kwargs=config.chat_template_kwargs,
+            role_map=config.role_map,
+            system=config.system,
+            max_seq_len=self._max_seq_len,
+        )
+        self._row_tokenizer = build_row_tokenizer(self._files, data, source, self._tokenizer, text_only=text_only)
 
     def _encode(self, task: TaskConfig, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
         """Returns the tokens of the prompt and of the completion for each choice.
@@ -231,68 +183,13 @@ class LoglikelihoodScorer:
 
         lengths = np.array([sum(len(part.input_ids) for part in group) for group in groups], np.int64)
         results: list[list[Likelihood]] = [[] for _ in groups]
-        for members in pack_best_fit(lengths, max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))):
-            scored = iter(self._forward([groups[index] for index in members]))
+        packs = list(pack_best_fit(lengths, max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))))
+        scored_packs = self._score_packs([[groups[index] for index in members] for members in packs])
+        for members, likelihoods in zip(packs, scored_packs, strict=True):
+            scored = iter(likelihoods)
             for index in members:
                 results[index] = [next(scored) for _ in groups[index]]
         return results
-
-    def _forward(self, groups: Sequence[Group]) -> list[Likelihood]:
-        """Returns the likelihoods of all sequences, from one forward pass."""
-        import torch
-
-        from raylm.data.batching.batch import collate
-        from raylm.utils.device import autocast
-
-        assert self._module is not None
-        assert self._run is not None
-        parts = [part for group in groups for part in group]
-        batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
-        images = [image for part in parts for image in part.images]
-        pixels = self._image_reader.load_pixels(images)
-        batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
-        with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
-            log_probs, is_best = self._run(batch)
-        counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
-        return [
-            Likelihood(float(values.sum()), bool(best.all()))
-            for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
-        ]
-
-
-def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
-    """Returns the precision for scoring a model. With `auto`, it is not one that would round its training away."""
-    from raylm.utils.device import resolve_precision
-
-    precision = resolve_precision(setting, device)
-    probe = find_probe(folder)
-    if not (probe and probe.loses_change_in(precision)):
-        return precision
-    if setting == "auto":  # the files have this type, so their weights need no more memory
-        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
-    percent = format_percent(probe.dtype_ratios[precision])
-    logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, percent)
-    return precision
-
-
-def _score_tokens(model: "PreTrainedModel", hidden: "Tensor", batch: "PackedBatch") -> tuple["Tensor", "Tensor"]:
-    """Returns the log-probability of each label of a batch, and whether it is the most likely token."""
-    import torch
-
-    from raylm.models.structure import get_output_layer
-    from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions
-
-    head = get_output_layer(model)
-    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = []
-    is_best = []
-    for states, targets in zip(
-        hidden[labeled].split(CHUNK_TOKENS), batch.labels[labeled].split(CHUNK_TOKENS), strict=True
-    ):
-        logits = compute_logits(states, head)
-        log_probs.append(logits.gather(1, targets[:, None]).squeeze(1) - logits.logsumexp(-1))
-        is_best.append(logits.argmax(-1) == targets)
-    return torch.cat(log_probs).double().cpu(), torch.cat(is_best).cpu()
 
 
 def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> Line:

@@ -12,7 +12,8 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,13 +21,10 @@ from raylm.config.base import BaseConfig
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.load import load_config
-from raylm.config.objective import ObjectiveConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.prompts import warn_about_unused_content
-from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import check_first_rows
+from raylm.data.sources.resolve import list_files
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
@@ -35,11 +33,10 @@ from raylm.evaluation.duplicates import DuplicateReport, store_near_duplicates, 
 from raylm.evaluation.generative import (
     REWARD_ERRORS,
     check_server_supports_task,
-    check_task_rewards,
     run_generative_task,
 )
-from raylm.evaluation.harness import read_task
-from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+from raylm.evaluation.jobs import Job, check_jobs, read_dataset_jobs, read_task_jobs
+from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
     TaskResult,
@@ -53,7 +50,8 @@ from raylm.evaluation.report import (
     summarize_results,
 )
 from raylm.evaluation.served_model import add_model_name, check_server_settings
-from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
+from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
+from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.training_rows import convert_questions, convert_rows, find_run
 from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import fingerprint_inference
@@ -85,6 +83,8 @@ logger = logging.getLogger(__name__)
 BATCH_ROWS = 64
 """Rows that are scored and written at once."""
 _GENERIC_NAMES = ("runs", "export", "best", "")
+_ScoreBatches = Callable[[Iterable[tuple[TaskConfig | None, Sequence[Any]]]], Iterator[list[Line]]]
+"""Yields the results of batches in their order. A batch has the arguments of `LoglikelihoodScorer.score`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,30 +132,11 @@ class EvaluationResult(ReadableResult):
 
 
 @dataclass(frozen=True, slots=True)
-class _Job:
-    """A task or dataset to evaluate.
-
-    rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
-    task: None for a dataset.
-    """
-
-    name: str
-    files: Sequence[SourceFile]
-    rows: Sequence[Any]
-    task: TaskConfig | None = None
-
-    @property
-    def is_generative(self) -> bool:
-        """Whether the model generates a completion instead of choosing an answer."""
-        return self.task is not None and self.task.choices is None
-
-
-@dataclass(frozen=True, slots=True)
 class _PendingJob:
     """A task or dataset for which a model has no complete results yet."""
 
     model: str
-    job: _Job
+    job: Job
     result_log: ResultLog
 
 
@@ -172,10 +153,16 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
-    config = _share_system_prompt(_add_default_data(config))
-    jobs = _read_jobs(config)
-    check_server_settings(config, [job.task for job in jobs if job.task])
+    config = _add_default_data(config)
+    jobs = read_task_jobs(config)
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
+    served = {}
+    if (config.data and not config.rewards) or not all(job.is_generative for job in jobs):
+        served = {model: locate_served_model(config, model) for model in models if is_server_url(model)}
+    config = _share_system_prompt(config, models, served)
+    jobs += read_dataset_jobs(config)
+    check_jobs(config, jobs)
+    check_server_settings(config, [job.task for job in jobs if job.task and job.is_generative])
     names = {_derive_folder_name(model): model for model in models}
     if config.against and len(names) == 1:
         raise ConfigError(
@@ -188,6 +175,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             _check_server(config, model, jobs)
         else:
             _check_local_model(config, find_exported_model(model), jobs)
+    server_scorers = {url: _open_server_scorer(config, model, jobs) for url, model in served.items()}
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
         pending_jobs: list[_PendingJob] = []
@@ -204,9 +192,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         for pending in pending_jobs:
             if pending.job.is_generative:  # these come first, while no other model uses the GPU
                 _run_generative_job(config, pending)
-        likelihood_jobs = [pending for pending in pending_jobs if not pending.job.is_generative]
-        if likelihood_jobs:
-            _score_all(config, likelihood_jobs)
+        _score_all(config, [pending for pending in pending_jobs if not pending.job.is_generative], server_scorers)
         for name, path in names.items():
             if config.find_near_duplicates and not is_server_url(path) and (run := find_run(path)):
                 _search_run(config, run, folders[name], jobs)
@@ -267,65 +253,32 @@ def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     return config.model_copy(update=update)
 
 
-def _share_system_prompt(config: EvaluateConfig) -> EvaluateConfig:
-    """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts."""
+def _share_system_prompt(
+    config: EvaluateConfig, models: Sequence[str], served: Mapping[str, ServedModel]
+) -> EvaluateConfig:
+    """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts.
+
+    models: the new model last. served: URL -> its model, for the servers whose files are known.
+    """
 
     def read_system(model: str) -> str | None:
-        if is_server_url(model):
+        if model in served:
+            folder = served[model].tokenizer_folder
+        elif is_server_url(model):
             return None
-        folder = resolve_model_folder(find_exported_model(model))
+        else:
+            folder = resolve_model_folder(find_exported_model(model))
         return read_default_system(find_tokenizer_folder(folder, {}))
 
     if not config.system:  # an empty one wouldn't stop the export's template from adding its own
-        config = config.model_copy(update={"system": read_system(config.model)})
-    if config.against and read_system(config.against) not in (None, config.system):
-        logger.warning("%s was trained with a different system prompt, which can skew the comparison.", config.against)
+        config = config.model_copy(update={"system": read_system(models[-1])})
+    if config.against and read_system(models[0]) not in (None, config.system):
+        against = strip_url_secrets(config.against)
+        logger.warning("%s was trained with a different system prompt, which can skew the comparison.", against)
     return config
 
 
-def _read_jobs(config: EvaluateConfig) -> list[_Job]:
-    """Reads all tasks and datasets. Raises RaylmError for unknown tasks, missing files and rows that do not fit."""
-    jobs = []
-    num_files = 0
-    for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
-        if task.code and not config.allow_code:
-            problem = f"{name} runs code that the model has generated."
-            raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
-        task, files, questions = read_task(name, task, config.task_data, config.limit)
-        if task.code:
-            check_tests_can_fail(name, questions)
-        jobs.append(_Job(name, files, questions, task))
-    for source in config.data:
-        files = list_files([source], "the setting data")
-        if config.rewards:
-            dataset_questions = build_dataset_questions(config, files, read_source_rows(files, config.limit))
-            reward_task = TaskConfig(
-                data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
-            )
-            jobs.append(_Job(source.metric_name, files, dataset_questions, reward_task))
-            continue
-        check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
-        # The tokenizer of the rows knows the files of all datasets.
-        rows = [replace(row, file=row.file + num_files) for row in read_source_rows(files, config.limit)]
-        num_samples = min(config.sample_completions, len(rows))
-        for index in (number * len(rows) // num_samples for number in range(num_samples)):
-            rows[index] = replace(rows[index], is_sampled=True)
-        num_files += len(files)
-        jobs.append(_Job(source.metric_name, files, rows))
-    has_server = any(is_server_url(model) for model in (config.model, config.against) if model)
-    for job in jobs:
-        if job.task and job.task.rewards:
-            use = check_task_rewards(job.task.rewards, job.rows[0].row, has_server=has_server)
-            if job.task.data in config.data:  # the prompt of a declared task names its columns
-                warn_about_unused_content(job.files, config.role_map, use)
-    names = [job.name for job in jobs]
-    for name in names:
-        if names.count(name) > 1:
-            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")
-    return jobs
-
-
-def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[_Job]) -> None:
+def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[Job]) -> None:
     """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
     files = [file for job in jobs if job.task is None for file in job.files]
     tasks = {}
@@ -337,19 +290,20 @@ def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequenc
     store_near_duplicates(run, folder, tasks, config.cluster_address)
 
 
-def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[_Job]) -> None:
-    """Raises ConfigError for tasks that need log-probabilities, and ServingError if a trial request fails."""
+def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[Job]) -> None:
+    """Raises ServingError if the trial request of a generative task fails."""
     for job in jobs:
-        if not job.is_generative:
-            problem = f"a server cannot measure {job.name}, because it returns no log-probabilities of given texts."
-            remedy = "Use generative tasks, such as gsm8k, or set rewards."
-            raise ConfigError(strip_url_secrets(url), problem, remedy)
-    for job in jobs:
-        assert job.task is not None
-        check_server_supports_task(config, url, job.task, job.rows)
+        if job.task and job.is_generative:
+            check_server_supports_task(config, url, job.task, job.rows)
 
 
-def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[_Job]) -> None:
+def _open_server_scorer(config: EvaluateConfig, model: ServedModel, jobs: Sequence[Job]) -> ServerScorer:
+    files = [file for job in jobs if job.task is None for file in job.files]
+    needs_chat = any(job.task and job.task.chat for job in jobs if not job.is_generative)
+    return ServerScorer(config, files, model, needs_chat=needs_chat)
+
+
+def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) -> None:
     """Raises ModelError if a folder or hub model is not a language model that can be loaded. Reads no weights."""
     folder = resolve_model_folder(model)
     if is_adapter(folder):
@@ -375,7 +329,7 @@ def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
     return (is_local(config.cluster_address) or uses_local_ray()) and not torch.cuda.is_available()
 
 
-def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job) -> ResultLog:
+def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job) -> ResultLog:
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
     fingerprint = fingerprint_inference(BaseConfig(), [strip_url_secrets(model)], job.files)
     relevant_settings = {
@@ -389,6 +343,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
     }
     if job.task is None or job.task.chat:
         relevant_settings.add("system")
+    if is_server_url(model) and not job.is_generative:
+        relevant_settings.add("tokenizer")
     fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings)
     if templates := fingerprint_templates([config.template]):
         fingerprint["settings"]["file of template"] = templates
@@ -410,12 +366,11 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: _Job
         if not config.overwrite:
             raise
         return ResultLog(output, fingerprint, overwrite=True)
-    if result_log.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not is_server_url(model):
+    may_be_another_model = is_server_url(model) and (result_log.is_finished or not config.resume)
+    if result_log.totals.failed.keys().isdisjoint(REWARD_ERRORS) and not may_be_another_model:
         return result_log
     result_log.close()
-    return ResultLog(
-        output, fingerprint, overwrite=True
-    )  # the completions have their own log, which decides about reuse
+    return ResultLog(output, fingerprint, overwrite=True)  # completions have their own log, which decides about reuse
 
 
 def _run_generative_job(config: EvaluateConfig, pending: _PendingJob) -> None:
@@ -427,8 +382,22 @@ def _run_generative_job(config: EvaluateConfig, pending: _PendingJob) -> None:
     pending.result_log.finish([0])
 
 
-def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> None:
-    """Scores the missing rows of each model. One model is loaded at a time.
+def _score_all(
+    config: EvaluateConfig, pending_jobs: Sequence[_PendingJob], server_scorers: Mapping[str, ServerScorer]
+) -> None:
+    """Scores the missing rows of each model. server_scorers: URL -> its scorer."""
+    local_jobs = []
+    for pending in pending_jobs:
+        if scorer := server_scorers.get(pending.model):
+            _score_job(pending, partial(itertools.starmap, scorer.score))
+        else:
+            local_jobs.append(pending)
+    if local_jobs:
+        _score_locally(config, local_jobs)
+
+
+def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> None:
+    """Scores the missing rows of each local model. One model is loaded at a time.
 
     Without a GPU, a single copy on this machine runs in this process, which saves the time to start a worker. On a GPU,
     only the end of a worker releases all memory.
@@ -436,8 +405,8 @@ def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> N
     files = [file for source in config.data for file in list_files([source])]
     placement = config.placement
     if config.num_replicas == 1 and not placement.selects_nodes and _runs_on_this_cpu(config):
-        scorer = LoglikelihoodScorer(config, files)
-        _score_models(pending_jobs, scorer.load, lambda batches: itertools.starmap(scorer.score, batches))
+        scorer = LocalScorer(config, files)
+        _score_models(pending_jobs, scorer.load, partial(itertools.starmap, scorer.score))
         return
     with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
         use_gpu = plan_replica_gpus(placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1)
@@ -445,7 +414,7 @@ def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> N
         cpus = 1
         if nodes and not use_gpu:
             cpus = max(1, int(sum_resource(nodes, "CPU")) // len(nodes) // config.num_replicas)
-        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu), **placement.to_options())(LoglikelihoodScorer)
+        replica = ray.remote(num_cpus=cpus, num_gpus=int(use_gpu), **placement.to_options())(LocalScorer)
         scorers = [replica.remote(config, files, needs_gpu=use_gpu) for _ in range(config.num_replicas)]
         pool = ray.util.ActorPool(scorers)
         try:
@@ -461,35 +430,33 @@ def _score_all(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> N
 
 
 def _score_models(
-    pending_jobs: Sequence[_PendingJob],
-    load: Callable[[str, bool], list[None] | None],
-    score: Callable[[Iterable[tuple[TaskConfig | None, Sequence[Any]]]], Iterator[list[Line]]],
+    pending_jobs: Sequence[_PendingJob], load: Callable[[str, bool], list[None] | None], score: _ScoreBatches
 ) -> None:
-    """Scores the missing rows of each job, and writes its results.
-
-    load: loads a model, like `LoglikelihoodScorer.load`.
-    score: yields the results of batches in their order. A batch has the arguments of `LoglikelihoodScorer.score`.
-    """
+    """Loads each model, and scores its jobs. load: like `LocalScorer.load`."""
     needs_chat = any(pending.job.task and pending.job.task.chat for pending in pending_jobs)
-    loaded_model = ""
-    for pending in pending_jobs:
-        if pending.model != loaded_model:
-            load(pending.model, needs_chat)
-            loaded_model = pending.model
-        job = pending.job
-        result_log = pending.result_log
-        start_time = time.monotonic()
-        num_rows = len(job.rows)
-        totals = result_log.totals
-        starts = result_log.list_missing_batches(num_rows, BATCH_ROWS)
-        progress = ProgressLogger(num_rows, rows=totals.rows, tokens=totals.tokens)
-        results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])
-        for start, lines in zip(starts, results, strict=True):
-            result_log.add_lines(start, lines, num_rows)
-            progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), time.monotonic() - start_time)
-        if sum(totals.failed.values()) == num_rows:  # before the results replace earlier ones
-            reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."
-            raise DataError(f"task {job.name}", f"no row could be scored: {reason}")
-        result_log.finish([0])
-        seconds = time.monotonic() - start_time
-        logger.info("%s: %s of %s in %.0f s", pending.model, format_count(num_rows, "row"), job.name, seconds)
+    for model, model_jobs in itertools.groupby(pending_jobs, key=lambda pending: pending.model):
+        load(model, needs_chat)
+        for pending in model_jobs:
+            _score_job(pending, score)
+
+
+def _score_job(pending: _PendingJob, score: _ScoreBatches) -> None:
+    """Scores the missing rows of a job, and writes its results."""
+    job = pending.job
+    result_log = pending.result_log
+    start_time = time.monotonic()
+    num_rows = len(job.rows)
+    totals = result_log.totals
+    starts = result_log.list_missing_batches(num_rows, BATCH_ROWS)
+    progress = ProgressLogger(num_rows, rows=totals.rows, tokens=totals.tokens)
+    results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])
+    for start, lines in zip(starts, results, strict=True):
+        result_log.add_lines(start, lines, num_rows)
+        progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), time.monotonic() - start_time)
+    if sum(totals.failed.values()) == num_rows:  # before the results replace earlier ones
+        reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."
+        raise DataError(f"task {job.name}", f"no row could be scored: {reason}")
+    result_log.finish([0])
+    seconds = time.monotonic() - start_time
+    model = strip_url_secrets(pending.model)
+    logger.info("%s: %s of %s in %.0f s", model, format_count(num_rows, "row"), job.name, seconds)

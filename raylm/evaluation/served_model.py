@@ -27,26 +27,34 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOCAL_SETTINGS = ("template", "max_seq_len", "precision", "num_replicas")
+_LOCAL_SETTINGS = ("precision", "num_replicas")
 """Settings that a server decides itself."""
+_PROMPT_SETTINGS = ("template", "max_seq_len")
+"""Settings that a server decides itself if it gets messages instead of token ids, as in generative tasks."""
+_SERVER_SETTINGS = ("request_options", "tokenizer")
 
 
-def check_server_settings(config: EvaluateConfig, tasks: Sequence[TaskConfig]) -> None:
+def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[TaskConfig]) -> None:
     """Raises ConfigError for a setting that none of the models can use. Warns if only one of two models uses it."""
     is_server = [is_server_url(model) for model in (config.model, config.against) if model]
-    changed = list(config.model_dump(include={*_LOCAL_SETTINGS, "request_options"}, exclude_defaults=True))
+    settings = {*_LOCAL_SETTINGS, *_PROMPT_SETTINGS, *_SERVER_SETTINGS}
+    changed = list(config.model_dump(include=settings, exclude_defaults=True))
     if not any(is_server):
-        if "request_options" in changed:
-            raise ConfigError("request_options", "applies only to the URL of a server.", "Remove it.")
+        for name in _SERVER_SETTINGS:
+            if name in changed:
+                raise ConfigError(name, "applies only to the URL of a server.", "Remove it.")
         return
     check_request_options(config.request_options, "request_options")
-    if any(source.template not in (None, "auto") for source in [*config.data, *(task.data for task in tasks)]):
+    if any(task.data.template not in (None, "auto") for task in generative_tasks):
         changed.append("template")
-    for name in _LOCAL_SETTINGS:
+    unused = dict.fromkeys(_LOCAL_SETTINGS, "a server")
+    if generative_tasks:
+        unused |= dict.fromkeys(_PROMPT_SETTINGS, "generative tasks on a server")
+    for name, target in unused.items():
         if name in changed and all(is_server):
-            raise ConfigError(name, "does not apply to a server, which has its own settings.", "Remove it.")
+            raise ConfigError(name, f"does not apply to {target}, which has its own settings.", "Remove it.")
         if name in changed:
-            logger.warning("%s applies only to the local model. The server has its own settings.", name)
+            logger.warning("%s does not apply to %s, which has its own settings.", name, target)
 
 
 def add_model_name(model: str, api_key_env: str) -> str:
@@ -55,7 +63,7 @@ def add_model_name(model: str, api_key_env: str) -> str:
     if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
     client = ApiClient(model, api_key_env)
-    names = client.list_models()
+    names = [card.id for card in client.list_models()]
     if len(names) != 1:
         problem = f"has {format_count(len(names), 'model')}: {join_names(names)}."
         raise ConfigError(client.url, problem, f"Add a name: {client.url}#NAME")

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -27,43 +28,34 @@ def split_last_turn(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.n
     return ids[: starts[-1]], turn
 
 
-@torch.no_grad()
 def generate_greedy_completions(
     model: "PreTrainedModel | PeftModel",
     tokenizer: "PreTrainedTokenizerBase",
     rows: Iterable[tuple[np.ndarray, np.ndarray]],
     show: Callable[[list[int], list[int]], str],
 ) -> list[dict[str, str]]:
-    """Returns the prompt, the expected completion and the greedy completion of the model for each row.
+    """Returns `build_samples` for a transformers or PEFT model with all weights."""
+    return build_samples(partial(generate_greedy_tokens, model), tokenizer, rows, show)
 
-    model: a transformers or PEFT model with all weights.
+
+def build_samples(
+    generate: Callable[[Sequence[np.ndarray], set[int]], Sequence[np.ndarray]],
+    tokenizer: "PreTrainedTokenizerBase",
+    rows: Iterable[tuple[np.ndarray, np.ndarray]],
+    show: Callable[[list[int], list[int]], str],
+) -> list[dict[str, str]]:
+    """Returns the prompt, the expected completion and the generated completion for each row.
+
+    generate: gets the prompts and the end tokens, like `generate_greedy_tokens`.
     rows: results of `split_last_turn`.
     show: returns the text for the tokens of a prompt and of its completion.
     """
-    from transformers import GenerationConfig
-
     pairs = list(rows)
     if not pairs:
         return []
-    longest = max(len(prompt) for prompt, _ in pairs)
-    device = next(model.parameters()).device
-    ids = np.zeros((len(pairs), longest), np.int64)
-    mask = np.zeros_like(ids)
-    for index, (prompt, _) in enumerate(pairs):  # padded on the left, so that all completions start together
-        ids[index, longest - len(prompt) :] = prompt
-        mask[index, longest - len(prompt) :] = 1
     special_ids = set(tokenizer.all_special_ids)
     ends = {int(completion[-1]) for _, completion in pairs} & special_ids | {tokenizer.eos_token_id} - {None}
-    generation_config = GenerationConfig(
-        do_sample=False, max_new_tokens=MAX_TOKENS, use_cache=True, eos_token_id=sorted(ends) or None, pad_token_id=0
-    )
-    with _prepare_for_generation(unwrap_model(model)):
-        output = model.generate(
-            input_ids=torch.from_numpy(ids).to(device),
-            attention_mask=torch.from_numpy(mask).to(device),
-            generation_config=generation_config,
-        )
-    completions = output[:, longest:].cpu().numpy()
+    completions = generate([prompt for prompt, _ in pairs], ends)
     return [
         {
             "prompt": prompt_text,
@@ -74,6 +66,32 @@ def generate_greedy_completions(
             _decode_prompts(pairs, tokenizer), pairs, completions, strict=True
         )
     ]
+
+
+@torch.no_grad()
+def generate_greedy_tokens(
+    model: "PreTrainedModel | PeftModel", prompts: Sequence[np.ndarray], ends: set[int]
+) -> list[np.ndarray]:
+    """Returns up to MAX_TOKENS token ids for each prompt. Padding may follow the first of the end tokens `ends`."""
+    from transformers import GenerationConfig
+
+    longest = max(map(len, prompts))
+    device = next(model.parameters()).device
+    ids = np.zeros((len(prompts), longest), np.int64)
+    mask = np.zeros_like(ids)
+    for index, prompt in enumerate(prompts):  # padded on the left, so that all completions start together
+        ids[index, longest - len(prompt) :] = prompt
+        mask[index, longest - len(prompt) :] = 1
+    generation_config = GenerationConfig(
+        do_sample=False, max_new_tokens=MAX_TOKENS, use_cache=True, eos_token_id=sorted(ends) or None, pad_token_id=0
+    )
+    with _prepare_for_generation(unwrap_model(model)):
+        output = model.generate(
+            input_ids=torch.from_numpy(ids).to(device),
+            attention_mask=torch.from_numpy(mask).to(device),
+            generation_config=generation_config,
+        )
+    return list(output[:, longest:].cpu().numpy())
 
 
 def _decode_prompts(pairs: Sequence[tuple[np.ndarray, np.ndarray]], tokenizer: "PreTrainedTokenizerBase") -> list[str]:

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.errors import ModelError
-from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
 from raylm.objectives.load import load_checked
 
@@ -27,9 +27,9 @@ QUESTIONS = [
 ]
 
 
-def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> LoglikelihoodScorer:
+def _scorer(folder: Path, *, needs_chat: bool = False, **settings: Any) -> LocalScorer:
     settings.setdefault("precision", "fp32")  # as in the reference; `auto` is bf16 on CPUs with AMX
-    scorer = LoglikelihoodScorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
+    scorer = LocalScorer(EvaluateConfig(model="m", tasks=("t",), **settings), [])
     scorer.load(str(folder), needs_chat)
     return scorer
 
@@ -75,6 +75,15 @@ def test_the_previous_model_is_freed_before_the_next_one_loads(
     monkeypatch.setattr("raylm.objectives.load.load_checked", load_next)
     scorer.load(str(tiny_model_dir), needs_chat=False)
     assert was_freed == [True]
+
+
+def test_a_model_larger_than_the_gpu_is_sent_to_a_server(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_out_of_memory(*_: Any) -> None:
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr("raylm.objectives.load.load_checked", run_out_of_memory)
+    with pytest.raises(ModelError, match="tensor_parallel_size"):
+        _scorer(tiny_model_dir)
 
 
 def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir: Path) -> None:

@@ -280,7 +280,7 @@ def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any
         raylm.evaluate({"model": url, **settings})
     with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: does not respond"):
         raylm.evaluate({"model": "http://127.0.0.1:1/v1", **settings})
-    with pytest.raises(ConfigError, match=r"a server cannot measure rows, .* or set rewards"):
+    with pytest.raises(ConfigError, match=r"is not a vLLM server, .* or set rewards"):
         raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})
     (tmp_path / "score.py").write_text(SCORE.replace("limit):", "missing):"))
     with pytest.raises(ConfigError, match="has the argument missing, but the dataset has no such column"):

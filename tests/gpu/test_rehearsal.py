@@ -409,7 +409,7 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
     """Returns the losses that `raylm evaluate` measures on the CPU and on the pretended GPU."""
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.sources.resolve import list_files
-    from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+    from raylm.evaluation.local_scorer import LocalScorer
     from raylm.evaluation.tasks import read_source_rows
     from tests.gpu.pretended import pretended_gpu
 
@@ -417,7 +417,7 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
     files = list_files(config.data, "data")
 
     def measure() -> list[float]:
-        scorer = LoglikelihoodScorer(config, files)
+        scorer = LocalScorer(config, files)
         scorer.load(str(model), needs_chat=False)
         return [line["nats"] for line in scorer.score_rows(read_source_rows(files, None))]
 

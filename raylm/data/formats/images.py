@@ -93,7 +93,7 @@ class ImageTokenExpander:
     @cached_property
     def _processor(self) -> "ProcessorMixin":
         if self._load_processor is None:
-            raise RowProblem("has images, but reward models can score only text.", "Remove the images.")
+            raise RowProblem("has images, but servers and reward models can score only text.", "Remove the images.")
         processor = self._load_processor()
         if not hasattr(processor, "image_processor"):
             raise RowProblem("has images, but the model accepts only text.", "Use a vision-language model.")

@@ -8,7 +8,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, suggest_name
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.loglikelihood import LoglikelihoodScorer
+from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question, load_tasks
 from raylm.training.callbacks.base import Run
 from raylm.training.callbacks.evaluation import Evaluation
@@ -44,7 +44,7 @@ class TaskScores(Evaluation):
             system=data.system,
             chat_template_kwargs=data.template_options,
         )
-        self._scorer = LoglikelihoodScorer(settings, [])
+        self._scorer = LocalScorer(settings, [])
         needs_chat = any(task.chat for task, _ in self._tasks.values())
         self._scorer.load_tokenizer(run.config.model, needs_chat)
         forward = strategy.module if strategy.has_full_weights else strategy.compute_loss

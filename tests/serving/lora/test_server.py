@@ -16,13 +16,15 @@ from typing import Any
 import httpx
 import pytest
 
+import raylm
 from raylm.cli.chat import chat_in_terminal
-from raylm.errors import ServingError
+from raylm.errors import ConfigError, ServingError
+from raylm.models.template_defaults import set_default_system
 from raylm.weights.merge import run_merge
 from tests.serving.admission_support import logged
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
 from tests.serving.servers import KEY, PLAIN, Running, replica_process
-from tests.tiny import build_tiny_model, set_default_sampling
+from tests.tiny import CHATML, build_tiny_model, set_default_sampling
 from tests.vllm_programs import VllmPrograms
 from tests.waiting import wait_until
 
@@ -129,6 +131,25 @@ def test_an_adapter_generates_like_the_merged_model(
         assert agree(ask(server, BASE)[0], expected(None))
     run_merge(made / "one", tmp_path / "merged", str(base))
     assert agree(ask(server, "one")[0], greedy(merged_model(tmp_path / "merged", None), COMMON, TOKENS))
+
+
+def test_an_adapter_has_the_loss_of_the_merged_model(
+    server: Running, made: Path, base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The adapter has a system prompt that the server's chat template lacks."""
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    adapter = shutil.copytree(made / "one", tmp_path / "adapter")
+    (adapter / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
+    run_merge(adapter, tmp_path / "merged", str(base))
+    data = tmp_path / "rows.jsonl"
+    data.write_text('{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": "you"}]}')
+    settings = {"data": str(data), "output": str(tmp_path / "evals"), "sample_completions": 0}
+    url = f"{server.url}/v1#{BASE}:one"
+    with pytest.raises(ConfigError, match="Set tokenizer to the adapter's folder"):
+        raylm.evaluate({"model": url, **settings})
+    served = raylm.evaluate({"model": url, "tokenizer": str(adapter), **settings})
+    merged = raylm.evaluate({"model": str(tmp_path / "merged"), "precision": "fp32", **settings})
+    assert served.rows_dataframe["nats"][0] == pytest.approx(merged.rows_dataframe["nats"][0], abs=2e-3)
 
 
 def test_base_and_adapters_share_a_batch(server: Running, expected: Callable[..., Answer]) -> None:

@@ -1,0 +1,87 @@
+"""Reads the tasks and datasets of an evaluation, before any model is loaded."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.config.objective import ObjectiveConfig
+from raylm.data.prompts import warn_about_unused_content
+from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.rows import check_first_rows
+from raylm.errors import ConfigError
+from raylm.evaluation.api_client import is_server_url
+from raylm.evaluation.generative import check_task_rewards
+from raylm.evaluation.harness import read_task
+from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A task or dataset to evaluate.
+
+    rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
+    task: None for a dataset.
+    """
+
+    name: str
+    files: Sequence[SourceFile]
+    rows: Sequence[Any]
+    task: TaskConfig | None = None
+
+    @property
+    def is_generative(self) -> bool:
+        """Whether the model generates a completion instead of choosing an answer."""
+        return self.task is not None and self.task.choices is None
+
+
+def read_task_jobs(config: EvaluateConfig) -> list[Job]:
+    """Reads all tasks. Raises RaylmError for unknown tasks, missing files and rows that do not fit."""
+    jobs = []
+    for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
+        if task.code and not config.allow_code:
+            problem = f"{name} runs code that the model has generated."
+            raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
+        task, files, questions = read_task(name, task, config.task_data, config.limit)
+        if task.code:
+            check_tests_can_fail(name, questions)
+        jobs.append(Job(name, files, questions, task))
+    return jobs
+
+
+def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
+    """Reads all datasets. Raises RaylmError for missing files and rows that do not fit."""
+    jobs = []
+    num_files = 0
+    for source in config.data:
+        files = list_files([source], "the setting data")
+        if config.rewards:
+            dataset_questions = build_dataset_questions(config, files, read_source_rows(files, config.limit))
+            reward_task = TaskConfig(
+                data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
+            )
+            jobs.append(Job(source.metric_name, files, dataset_questions, reward_task))
+            continue
+        check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
+        # The tokenizer of the rows knows the files of all datasets.
+        rows = [replace(row, file=row.file + num_files) for row in read_source_rows(files, config.limit)]
+        num_samples = min(config.sample_completions, len(rows))
+        for index in (number * len(rows) // num_samples for number in range(num_samples)):
+            rows[index] = replace(rows[index], is_sampled=True)
+        num_files += len(files)
+        jobs.append(Job(source.metric_name, files, rows))
+    return jobs
+
+
+def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
+    """Raises RaylmError for rewards that cannot be used, and for two jobs with the same name."""
+    has_server = any(is_server_url(model) for model in (config.model, config.against) if model)
+    for job in jobs:
+        if job.task and job.task.rewards:
+            use = check_task_rewards(job.task.rewards, job.rows[0].row, has_server=has_server)
+            if job.task.data in config.data:  # the prompt of a declared task names its columns
+                warn_about_unused_content(job.files, config.role_map, use)
+    names = [job.name for job in jobs]
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")

@@ -1,0 +1,164 @@
+"""Scores rows and questions with a model in this process, on one GPU or on the CPU.
+
+Sequences are packed without padding, as in training. The choices of a question share its text, so the text is computed
+only once (objectives/shared_prefix.py). Only scored tokens reach the output layer.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from raylm.config.evaluation import EvaluateConfig
+from raylm.config.shared import ModelConfig
+from raylm.data.sources.resolve import SourceFile
+from raylm.engines.precision import find_probe
+from raylm.errors import ModelError
+from raylm.evaluation.loglikelihood import Group, Likelihood, LoglikelihoodScorer
+from raylm.utils.formatting import format_percent
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+    from transformers import PreTrainedModel
+
+    from raylm.data.batching.batch import PackedBatch
+    from raylm.objectives.module import LossModule
+
+logger = logging.getLogger(__name__)
+
+CHUNK_TOKENS = 512
+"""Number of scored tokens whose logits exist at the same time."""
+
+
+class LocalScorer(LoglikelihoodScorer):
+    """Computes log-likelihoods with a transformers model."""
+
+    def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile], *, needs_gpu: bool = False) -> None:
+        """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
+        import torch
+
+        super().__init__(config, files)
+        self._needs_gpu = needs_gpu
+        self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self._module: LossModule | None = None
+        self._run: Callable[[PackedBatch], Any] | None = None
+
+    def load(self, folder: str, needs_chat: bool) -> None:
+        """Loads a model in place of the previous one. needs_chat: whether a task needs the chat template.
+
+        Raises ModelError, if possible before reading the weights, and ClusterError if the GPU cannot be used.
+        """
+        import torch
+
+        from raylm.objectives.load import freeze_model, load_checked
+        from raylm.objectives.roles import make_command_model_use
+        from raylm.utils.device import check_gpu
+
+        if self._needs_gpu:
+            check_gpu("raylm evaluate")
+        model_config = ModelConfig(path=folder)
+        self.load_tokenizer(model_config, needs_chat)
+        precision = choose_precision(self._config.precision, folder, self._device)
+        # Frees the memory of the previous model, to which both refer.
+        self._module = None
+        self._run = None
+        use = make_command_model_use(model_config, self._config.max_seq_len, scores=False)
+        try:
+            module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
+        except torch.OutOfMemoryError:
+            remedy = "Serve it on several GPUs (raylm serve MODEL engine.tensor_parallel_size=N) and evaluate the URL."
+            raise ModelError(folder, "does not fit in the free memory of one GPU.", remedy) from None
+        self.use_module(module, module, precision, self._device)
+
+    def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool) -> None:
+        """Checks the configuration of a model, and loads its tokenizer and chat template. Raises ModelError."""
+        from raylm.data.batching.prefetch import BatchReader
+        from raylm.models.rope import get_max_positions
+        from raylm.objectives.load import check_model_use, locate_tokenizer
+        from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
+
+        config = self._config
+        pretrained_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=False))
+        max_seq_len = config.max_seq_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
+        self._use_tokenizer(locate_tokenizer(model_config), max_seq_len, needs_chat=needs_chat, text_only=False)
+        self._image_reader = BatchReader(model_config)
+
+    def use_module(
+        self, module: "LossModule", forward: Callable[["PackedBatch"], Any], precision: str, device: "torch.device"
+    ) -> None:
+        """Uses a model that is already loaded, such as one in training. forward: runs the module on a batch."""
+        self._module = module
+        self._run = forward
+        self._precision = precision
+        self._device = device
+
+    def _score_packs(self, packs: Sequence[Sequence[Group]]) -> Iterable[list[Likelihood]]:
+        return map(self._forward, packs)
+
+    def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
+        from raylm.models.greedy import generate_greedy_tokens
+        from raylm.utils.device import autocast
+
+        assert self._module is not None
+        with autocast(self._precision, self._device):
+            return generate_greedy_tokens(self._module.model, prompts, ends)
+
+    def _forward(self, groups: Sequence[Group]) -> list[Likelihood]:
+        """Returns the likelihoods of all sequences, from one forward pass."""
+        import torch
+
+        from raylm.data.batching.batch import collate
+        from raylm.utils.device import autocast
+
+        assert self._module is not None
+        assert self._run is not None
+        parts = [part for group in groups for part in group]
+        batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
+        images = [image for part in parts for image in part.images]
+        pixels = self._image_reader.load_pixels(images)
+        batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
+        with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
+            log_probs, is_best = self._run(batch)
+        counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
+        return [
+            Likelihood(float(values.sum()), bool(best.all()))
+            for values, best in zip(log_probs.split(counts), is_best.split(counts), strict=True)
+        ]
+
+
+def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
+    """Returns the precision for scoring a model. With `auto`, it is not one that would round its training away."""
+    from raylm.utils.device import resolve_precision
+
+    precision = resolve_precision(setting, device)
+    probe = find_probe(folder)
+    if not (probe and probe.loses_change_in(precision)):
+        return precision
+    if setting == "auto":  # the files have this type, so their weights need no more memory
+        return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
+    percent = format_percent(probe.dtype_ratios[precision])
+    logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, percent)
+    return precision
+
+
+def _score_tokens(model: "PreTrainedModel", hidden: "Tensor", batch: "PackedBatch") -> tuple["Tensor", "Tensor"]:
+    """Returns the log-probability of each label of a batch, and whether it is the most likely token."""
+    import torch
+
+    from raylm.models.structure import get_output_layer
+    from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions
+
+    head = get_output_layer(model)
+    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+    log_probs = []
+    is_best = []
+    for states, targets in zip(
+        hidden[labeled].split(CHUNK_TOKENS), batch.labels[labeled].split(CHUNK_TOKENS), strict=True
+    ):
+        logits = compute_logits(states, head)
+        log_probs.append(logits.gather(1, targets[:, None]).squeeze(1) - logits.logsumexp(-1))
+        is_best.append(logits.argmax(-1) == targets)
+    return torch.cat(log_probs).double().cpu(), torch.cat(is_best).cpu()
