@@ -79,6 +79,24 @@ sides. The numbers are medians. The ratio is raylm's number divided by the other
 is at least 5 % better in all rounds. A difference that depends on a CPU would not carry over to a GPU. That column
 follows from the code of both sides, and is not measured.
 """
+GPU_ESTIMATE = """## On a GPU: an estimate
+
+**These numbers are estimates, not measurements.** raylm doesn't use fused kernels such as Liger's, and full fine-tuning
+keeps its weights in fp32. Compared with a bf16 model with Liger, as in a tuned TRL run, expect a step to take about 1.2
+times as long with LoRA, and 1.6 times as long with full fine-tuning.
+
+| Llama 3 8B, 2,048 tokens | memory traffic outside the large products | H100 | RTX 4090 |
+|---|---|---|---|
+| LoRA, raylm | 360 GB | 252 ms | 972 ms |
+| LoRA, raylm if it kept PEFT's input cast | 404 GB | 267 ms | 1,021 ms |
+| LoRA, bf16 model with Liger | 263 GB | 217 ms | 864 ms |
+| full fine-tuning, raylm | 339 GB | 273 ms | |
+| full fine-tuning, bf16 model with Liger | 47 GB | 169 ms | |
+
+The times come from counting the operations and bytes of the 32 decoder blocks with gradient checkpointing, assuming 700
+TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention scores, the
+loss, the optimizer and communication.
+"""
 DETAILS = """\
 ## All results
 
@@ -146,7 +164,7 @@ def machine() -> str:
 def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
-    parts = [INTRODUCTION, *describe_headlines(results), DETAILS]
+    parts = [INTRODUCTION, *describe_headlines(results), GPU_ESTIMATE, DETAILS]
     if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():

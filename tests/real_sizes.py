@@ -30,7 +30,9 @@ def _describe_qwen_3_5(text: Settings, tower: Settings, *, value_heads: int, is_
     tying = {"tie_word_embeddings": is_tied}
     return {
         "model_type": "qwen3_5",
-        "text_config": text | tying | {"linear_num_value_heads": value_heads, "linear_num_key_heads": 16},
+        "text_config": text
+        | tying
+        | {"linear_num_value_heads": value_heads, "linear_conv_kernel_dim": 4, "linear_num_key_heads": 16},
         "vision_config": tower | {"out_hidden_size": text["hidden_size"]},
         **tying,
     }

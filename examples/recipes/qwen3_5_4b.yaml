@@ -2,7 +2,7 @@
 # LoRA on Qwen3.5-4B with one GPU of 16 GB.
 # Memory is planned, not measured: 8.6 GiB for the weights, 11.6 GiB at the peak, without CUDA's own memory.
 # The plan is for bf16. Older GPUs of this size, such as the T4, lack it and use fp16, which was not planned.
-# Install flash-linear-attention and causal-conv1d. The plan has transformers' reference code, which is much slower.
+# The plan is for transformers' reference code, not for the linear-attention kernels.
 #   raylm train examples/recipes/qwen3_5_4b.yaml data.train=YOUR_FILE
 # Serve the result on a 16 GB GPU (8.5 GiB of weights). vLLM's default of 256 sequences needs too much memory for
 # the state of linear attention.

@@ -29,6 +29,8 @@ GPUS = {
 def pretend_driver(gpu: str, folder: Path) -> None:
     """gpu: one of `GPUS`. folder: for temporary files."""
     _hide_toolkit(folder)
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # vLLM then keeps Triton, although Triton finds no driver
+    os.environ["FLASHINFER_CUDA_ARCH_LIST"] = "{}.{}".format(*GPUS[gpu])
     torch.cuda.is_available()  # PyTorch remembers that there's no driver
     spec = importlib.util.find_spec("vllm")
     assert spec is not None
