@@ -116,10 +116,11 @@ def train_rank(
     rank: int, world_size: int, config: TrainConfig, rows: Rows, start: int = 0, start_from: Path | None = None
 ) -> list[dict[str, Any]]:
     """Runs the worker of a training on `rows`. Returns the lines of metrics.jsonl. Evaluates on `rows` if data.eval
-    is set."""
+    is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerData, WorkerJob
+    from raylm.training.launch.export_task import export_trained_model
     from raylm.training.worker.main import run_worker
 
     plan = make_plan(config, rows)
@@ -135,5 +136,7 @@ def train_rank(
         evaluation,
         lambda known: rows.missing(known, rank=rank, world=world_size),
     )
-    run_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
+    result = run_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
+    if rank == 0:
+        export_trained_model(job, result)
     return list(read_metrics(run.path))

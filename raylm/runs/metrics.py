@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
+EXPORT_PERCENT = "export_percent"
+"""Key of the lines in events.jsonl that only move an export's progress bar."""
 _TRAIN_AND_EVAL = (
     "loss",
     "accuracy",
@@ -176,8 +178,9 @@ def read_metrics_dataframe(run_dir: Path) -> "pd.DataFrame":
 
 
 def read_events(run_dir: Path) -> list[dict[str, Any]]:
-    """Returns the lines of events.jsonl. A message gets the phase in which it was written."""
-    events = JsonlTail(run_dir / EVENTS_FILE, from_start=True).read()
+    """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written."""
+    lines = JsonlTail(run_dir / EVENTS_FILE, from_start=True).read()
+    events = [line for line in lines if EXPORT_PERCENT not in line]
     phase = "starting"
     for event in events:
         phase = event.setdefault("phase", phase)

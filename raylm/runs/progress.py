@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, JsonlTail
+from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.display import draw_in_notebook, is_notebook
@@ -22,9 +22,12 @@ from raylm.utils.formatting import format_duration
 
 logger = logging.getLogger(__name__)
 
+EXPORTING = "exporting"
+"""The phase of a run after its workers have ended."""
 POLL_S = 0.5
 FIRST_INTERVAL_S = 5.0
 """Seconds between the first log lines. Each interval is twice as long as the previous one, up to a maximum."""
+_BAR_WIDTH = 20
 
 
 @contextmanager
@@ -80,6 +83,28 @@ def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextMan
     return show_progress(_RunProgress(run_dir).read_lines, stream)
 
 
+def watch_export(run_dir: Path) -> AbstractContextManager[None]:
+    """Shows the progress of an export until the block ends. `watch_run` does this for the export that ends a run."""
+    events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
+    worker_log = WorkerLog()
+    began = time.monotonic()
+    percent = 0
+
+    def read_lines() -> list[str]:
+        nonlocal percent
+        for event in events.read():
+            worker_log.show(event)
+            percent = event.get(EXPORT_PERCENT, percent)
+        return [f"{_format_export(percent)}  {format_duration(time.monotonic() - began)} elapsed"]
+
+    return show_progress(read_lines)
+
+
+def _format_export(percent: int) -> str:
+    bar = "#" * (percent * _BAR_WIDTH // 100)
+    return f"{EXPORTING}  [{bar:-<{_BAR_WIDTH}}] {percent}%"
+
+
 class _RunProgress:
     """Reads the progress of a run from its files."""
 
@@ -91,6 +116,7 @@ class _RunProgress:
         self._started = time.monotonic()
         self._ended: float | None = None
         self._phase = "starting"
+        self._export_percent = 0
         self._num_steps = 0
         self._model = ""
         self._takes_steps = False
@@ -106,6 +132,7 @@ class _RunProgress:
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
             self._worker_log.show(event)
+            self._export_percent = event.get(EXPORT_PERCENT, self._export_percent)
             if "phase" in event:
                 self._begin_phase(event)
         for line in metrics:
@@ -118,6 +145,7 @@ class _RunProgress:
 
     def _begin_phase(self, event: dict[str, Any]) -> None:
         self._phase = event["phase"]
+        self._export_percent = 0
         self._num_steps = event.get("num_steps", self._num_steps)
         self._takes_steps = event.get("step", self._num_steps) < self._num_steps
         self._model = event.get("model") or ""
@@ -127,8 +155,9 @@ class _RunProgress:
 
     def _format_progress(self) -> str:
         elapsed = f"{format_duration((self._ended or time.monotonic()) - self._started)} elapsed"
+        phase = _format_export(self._export_percent) if self._phase == EXPORTING else self._phase
         if not self._newest:
-            return f"{self._phase}  {elapsed}"
+            return f"{phase}  {elapsed}"
         step = self._newest["step"]
         values = {name: self._newest.get(f"train/{name}") for name in ("loss", "accuracy")}
         if self._reward is not None:  # the loss of a policy gradient does not show progress
@@ -138,7 +167,7 @@ class _RunProgress:
             parts.append(f"{speed:,.0f} tokens/s")
         parts.append(elapsed)
         if not self._takes_steps:
-            parts.insert(0, self._phase)  # first, because a narrow terminal hides the end of the line
+            parts.insert(0, phase)  # first, because a narrow terminal hides the end of the line
             if self._model:
                 parts.append(f"model: {self._model}")
             return "  ".join(parts)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raylm.runs.metrics import EventsWriter
+from raylm.utils.display import InternalHandler
 from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
@@ -76,7 +77,7 @@ class WorkerLog:
             logger.warning("%s%s%s", self._prefix, f"{name}: " if name else "", event["warning"])
 
 
-class _EventsHandler(logging.Handler):
+class _EventsHandler(InternalHandler):
     def __init__(self, run_dir: Path, rank: int, actor: str = "") -> None:
         super().__init__(logging.INFO)
         self._events = EventsWriter(run_dir)

@@ -7,7 +7,7 @@ this order:
 2. start.py locks the run directory, finds the checkpoint (resume.py) and tokenizes the data (datasets.py).
 3. launch/ starts the workers, and gives each a WorkerJob (job.py).
 4. In a worker, worker/loop.py takes the steps (step.py) with a strategy (strategies/) and calls the callbacks/.
-5. export.py writes the trained model.
+5. After the workers have ended, export.py writes the model of a checkpoint. launch/export_task.py decides where.
 
 replay.py (`raylm replay`) starts runs in the same way.
 """

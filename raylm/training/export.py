@@ -1,12 +1,13 @@
 """Exports the model of a run in the format of transformers, and its adapter in that of PEFT.
 
-`export_at_end` runs on rank 0 after the last step, and `export_run` is `raylm export`. Both end in `export`, which
-writes the files and reads them back to compare them with the trained weights (models/export/).
+Every export is made from a checkpoint, on the CPU. `export_checkpoint` writes the files, and reads them back to compare
+them with the trained weights (models/export/). `raylm export` calls it through `export_run`; runs and sweeps call it
+through launch/export_task.py.
 """
 
 import logging
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,8 +19,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
-from raylm.errors import CheckpointError, ModelError
-from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights
+from raylm.errors import ModelError
+from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights, track_blocks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
     TrainedModel,
@@ -40,20 +41,23 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
+    SavedState,
     check_fingerprint,
     find_checkpoint,
-    find_newest_checkpoint,
+    format_checkpoint_name,
+    list_checkpoints,
     open_state,
     read_meta,
+    select_best_checkpoint,
 )
+from raylm.runs.checkpoints.mirror import list_mirrored_metas
 from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
-from raylm.runs.metrics import read_events
+from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events
+from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
-from raylm.training.callbacks.ema import read_trained_weight, restore_averages, use_averaged_weights
+from raylm.training.callbacks.ema import read_trained_weight, restore_averages
 from raylm.training.fingerprint import compute_settings_fingerprint
-from raylm.training.job import WorkerJob
-from raylm.training.strategies.base import Strategy
 from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
 
@@ -61,6 +65,9 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
+
+_NUM_ROUNDS = 7
+"""How often an ordinary export goes through the model: four forward passes, writing, and two comparisons of weights."""
 
 
 def prepare_export_tokenizer(
@@ -105,51 +112,58 @@ class ExportResult(ReadableResult):
 
 def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
-    check_run_format(run_dir)
-    config = load_config(TrainConfig, run_dir / CONFIG_FILE)
-    run = RunDir(run_dir)
+    config, checkpoint = read_export_source(run_dir, step)
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
         )
-    if step is None:
-        checkpoint = _select_checkpoint(config, run, find_checkpoint(run.checkpoints, "last"))
-    else:
-        checkpoint = find_checkpoint(run.checkpoints, step)
+    with watch_export(run_dir):
+        return export_checkpoint(config, RunDir(run_dir), checkpoint)
+
+
+def read_export_source(run_dir: Path, step: int | str | None) -> tuple[TrainConfig, Path]:
+    """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
+
+    Raises RaylmError if there is no such checkpoint, or if it was trained with other settings.
+    """
+    check_run_format(run_dir)
+    config = load_config(TrainConfig, run_dir / CONFIG_FILE)
+    run = RunDir(run_dir)
+    checkpoint = select_checkpoint(config, run) if step is None else None
+    checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
     check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))
-    return export_checkpoint(config, run, checkpoint)
+    return config, checkpoint
 
 
-def export_at_end(job: WorkerJob, strategy: Strategy) -> ExportResult:
-    """Exports the checkpoint that `export.which` selects. Called on rank 0. Uses the weights in memory if they are the
-    same, and neither sharded nor parked."""
-    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
-    assert newest is not None, "a run ends with a checkpoint"
-    checkpoint = _select_checkpoint(job.config, job.run, newest)
-    if checkpoint != newest or not strategy.has_full_weights or strategy.parking or job.config.method.merges:
-        return export_checkpoint(job.config, job.run, checkpoint)
-    with use_averaged_weights(strategy, job.config):
-        return export(job.config, job.run, strategy.module.model, read_meta(checkpoint))
+def select_checkpoint(config: TrainConfig, run: RunDir) -> Path | None:
+    """Returns the checkpoint that `export.which` selects, or None if the run has none.
+
+    For a run in object storage, selects among the stored checkpoints, so the folder may not be on this node.
+    """
+    if run.uri:
+        metas = list_mirrored_metas(config.checkpoint.mirror or "")
+    else:
+        metas = [read_meta(path) for path in list_checkpoints(run.checkpoints)]
+    if not metas:
+        return None
+    best = select_best_checkpoint(metas) if config.exports_best else None
+    if config.exports_best and best is None:
+        logger.warning("Exporting the last checkpoint instead of the best one: none has a finite checkpoint.metric.")
+    return run.checkpoints / format_checkpoint_name((best or metas[-1]).step)
 
 
-def _select_checkpoint(config: TrainConfig, run: RunDir, last: Path) -> Path:
-    """Returns the checkpoint that `export.which` selects, or the last one if no evaluation loss was finite."""
-    if config.exports_best:
-        try:
-            return find_checkpoint(run.checkpoints, "best")
-        except CheckpointError as error:
-            logger.warning("Exporting the last checkpoint instead of the best one: %s", error)
-    return last
-
-
-def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> ExportResult:
+def export_checkpoint(
+    config: TrainConfig, run: RunDir, checkpoint: Path, *, check_digests: bool = True
+) -> ExportResult:
     """Writes the model of a checkpoint, and its adapter if the method has one.
 
     The base model is memory-mapped. Weights are read, merged and written one decoder block at a time, so the full model
     is never in memory.
+
+    check_digests: False if the checkpoint was just written or verified. Hashing reads the optimizer state too.
     """
     meta = read_meta(checkpoint)
-    state = open_state(checkpoint, meta)
+    state = open_state(checkpoint, meta) if check_digests else SavedState(checkpoint, meta)
     model_config = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
     needs_experts = config.method.merges or bool(config.training.freeze)  # else the checkpoint has all of them
     base = load_for_sharding(
@@ -164,22 +178,35 @@ def export_checkpoint(config: TrainConfig, run: RunDir, checkpoint: Path) -> Exp
     trainable = LossModule(model).named_trainable_parameters()
     if not config.method.merges:
         check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
-        return export(config, run, model, meta, state=state)
+        return _export_model(config, run, model, meta, state)
     for _, parameter in trainable:
         parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
     restore_weights(trainable, state)
     restore_averages(trainable, state, config)
-    return export(config, run, model, meta)
+    return _export_model(config, run, model, meta, {})
 
 
-def export(
-    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, *, state: State | None = None
+class _Progress:
+    """Writes an export's progress to events.jsonl, where the driver reads it from any node (runs/progress.py)."""
+
+    def __init__(self, run: RunDir) -> None:
+        self._events = EventsWriter(run.path)
+        self._num_rounds = 0.0
+        self._percent = 0
+
+    def advance(self, fraction: float) -> None:
+        """Adds a fraction of a round."""
+        self._num_rounds += fraction
+        percent = min(100, 2 * round(50 * self._num_rounds / _NUM_ROUNDS))
+        if percent > self._percent:
+            self._percent = percent
+            self._events.write_message(**{EXPORT_PERCENT: percent})
+
+
+def _export_model(
+    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
 ) -> ExportResult:
-    """Writes a model, and its adapter if the method has one.
-
-    meta: describes the weights.
-    state: a checkpoint with weights that replace those of the model.
-    """
+    """Writes a model, and its adapter if the method has one. state: has weights that replace the model's."""
     is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
     tokenizer, end_tokens = prepare_export_tokenizer(config)
     base = None
@@ -189,17 +216,18 @@ def export(
     if is_quantized and base is not None:
         for loaded in (model, base):
             replace_with_nf4_linears(loaded, torch.device("cpu"), compute_dtype=torch.float32)
-    trained = _measure_trained_model(config, model, base, state or {}, tokenizer)
+    trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
     probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
     trained = replace(trained, probe=probe)
     if is_quantized:
-        kept_fraction = _export_adapter(config, run, model, meta, tokenizer, trained, base)
-        return ExportResult(meta.step, None, str(run.adapter), None, kept_fraction)
+        adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
+        return ExportResult(meta.step, None, str(run.adapter), None, adapter_probe.kept_ratio)
     try:
         if config.method.adapter:
-            _export_adapter(config, run, model, meta, tokenizer, trained, base)
+            adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
+            trained = replace(trained, probe=replace(probe, rounding=adapter_probe.rounding))
     finally:  # the merged model is written even if the adapter cannot be written
         written = export_and_read_back(
             trained,
@@ -234,13 +262,13 @@ def _export_adapter(
     tokenizer: "PreTrainedTokenizerBase",
     trained: TrainedModel,
     base: "PreTrainedModel | None",
-) -> float | None:
-    """Writes the adapter, and returns the fraction of the training's change that it keeps."""
+) -> Probe:
+    """Writes the adapter, and returns its verify.json."""
     with write_model_folder(run.adapter) as scratch:  # a server must not see it without its verify.json
         export_adapter(model, tokenizer, scratch)
-        kept_fraction = read_back_adapter(trained.probe.drop_default_system_chats(), base, scratch, str(run.adapter))
+        probe = read_back_adapter(trained, base, scratch, str(run.adapter))
     write_model_card(config, run, run.adapter, meta)
-    return kept_fraction
+    return probe
 
 
 def _measure_trained_model(
@@ -249,11 +277,13 @@ def _measure_trained_model(
     base: "PreTrainedModel | None",
     state: State,
     tokenizer: "PreTrainedTokenizerBase",
+    advance: Callable[[float], None],
 ) -> TrainedModel:
     """Computes the log-probabilities of the trained weights and of the base, without the code that merges and writes.
 
-    Adapters run as in training. Other weights, from the checkpoint or from any device, run in the memory-mapped base.
+    Adapters run as in training. Other weights are read from the checkpoint, and run in the memory-mapped base.
     base: None if it cannot be loaded. Nothing is measured then.
+    advance: gets the progress of each forward pass, and of each iteration over the weights.
     """
     unwrapped = unwrap_model(model)
     in_memory = dict(iterate_unique_tensors(unwrapped))
@@ -264,9 +294,13 @@ def _measure_trained_model(
         return in_memory[name]
 
     def iterate_weights() -> Iterator[tuple[str, Tensor]]:
+        weights: Iterator[tuple[str, Tensor]] = ((name, read_weight(name)) for name in in_memory)
         if config.method.merges:
-            return iterate_merged_tensors(model)
-        return ((name, read_weight(name)) for name in in_memory)
+            weights = iterate_merged_tensors(model)
+        num_elements = sum(weight.numel() for weight in in_memory.values())
+        for name, weight in weights:
+            yield name, weight
+            advance(weight.numel() / num_elements)
 
     probe = Probe([], [], [])
     peaks = [0.0]
@@ -274,17 +308,20 @@ def _measure_trained_model(
         with warn_if_unreadable("the exported model"):
             prompts = make_probe_prompts(tokenizer)
             if config.method.merges:
-                trained = compute_probe_log_probs(model, prompts, record_peaks(model, peaks))
-            else:
                 trained = compute_probe_log_probs(
-                    base, prompts, replace_weights(base, read_weight), record_peaks(base, peaks)
+                    model, prompts, record_peaks(model, peaks), track_blocks(model, advance)
                 )
+            else:
+                hooks = (replace_weights(base, read_weight), record_peaks(base, peaks), track_blocks(base, advance))
+                trained = compute_probe_log_probs(base, prompts, *hooks)
             initial_adapter = config.lora_or_default.adapter if config.method.adapter else None
             start = []
             if initial_adapter:
                 start = compute_probe_log_probs(attach_adapter(base, Path(initial_adapter).expanduser()), prompts)
-            probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts), start)
+            probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts, track_blocks(base, advance)), start)
             render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
             probe = add_tokenizer_encodings(probe, tokenizer, render, unwrapped.config.get_text_config().vocab_size)
     base_weights = {} if base is None else base.state_dict()
-    return TrainedModel(unwrapped, iterate_weights, base_weights, probe, max(peaks), config.model.trust_remote_code)
+    return TrainedModel(
+        unwrapped, iterate_weights, base_weights, probe, max(peaks), config.model.trust_remote_code, advance
+    )

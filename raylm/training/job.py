@@ -100,5 +100,5 @@ class WorkerResult:
     """Number of steps done."""
     stopped: str | None
     """Why the run ended before its last step, or None."""
-    exported_step: int | None
-    """Step of the exported model, or None."""
+    node_id: str | None = None
+    """Ray's id of the worker's node. None without Ray."""

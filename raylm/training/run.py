@@ -1,7 +1,6 @@
-"""Runs a training from the driver: checks, data preparation, workers and report. `raylm.train` calls it."""
+"""Runs a training from the driver: checks, data preparation, workers, export and report. `raylm.train` calls it."""
 
 import json
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -9,8 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError
-from raylm.models.export.probe import read_probe
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.control import stop_on_signals
@@ -28,18 +25,16 @@ from raylm.runs.trackers.uploader import send_metrics
 from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
 from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.launch.export_task import export_trained_model
+from raylm.training.launch.nodes import wait_for_results
 from raylm.training.start import StartedRun, start_run
 from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import join_url
 from raylm.utils.formatting import format_labeled
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from raylm.training.callbacks import Callback
-
-_SHARED_FOLDER_DELAY_S = 90.0
-"""Maximum time until a file of another node appears: network file systems cache the content of folders."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,16 +122,10 @@ def run_training(
         with stop_on_signals(run.path), send_metrics(resolved.config, run.path):
             job = replace(started.job, callbacks=pickled)
             result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
+            exported = export_trained_model(job, result)
             events.write("sending metrics to trackers")
-        exported = result.exported_step is not None
-        export_dir = _locate_folder(run, run.export) if exported else None
-        has_adapter = config.method.adapter and (exported or run.adapter.is_dir())
-        adapter_dir = _locate_folder(run, run.adapter) if has_adapter else None
-        probe = None
-        if exported:
-            probe = read_probe(run.export)
-        elif has_adapter:
-            probe = read_probe(run.adapter)
+        export_dir = exported.export_dir if exported else None
+        adapter_dir = exported.adapter_dir if exported else None
         write_end_event(run, result, model=export_dir or adapter_dir)
         report = write_run_report(run.path)
         if run.uri:
@@ -151,8 +140,8 @@ def run_training(
             data=json.loads((run.path / SUMMARY_FILE).read_text()),
             seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
             report=str(report),
-            exported_step=result.exported_step,
-            kept_ratio=probe.kept_ratio if probe else None,
+            exported_step=exported.step if exported else None,
+            kept_ratio=exported.kept_ratio if exported else None,
         )
 
 
@@ -177,7 +166,7 @@ def run_workers(started: StartedRun, *, may_use_driver: bool = False) -> WorkerR
         fetch_window = stack.enter_context(run_feeder(job, prepared)) if planned.order.needs_feeder else None
         data = TrainData(ray.put((prepared.table, planned.order)), ray.put(evaluation), fetch_window)
         result = fit(job, data, started.resources, may_use_driver=may_use_driver)
-    check_results(job, result)
+    wait_for_results(job.run, lambda: _find_missing_result(job, result))
     return result
 
 
@@ -188,24 +177,6 @@ def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = No
         events.write("stopped", model=model, reason=result.stopped)
     else:
         events.write("done", model=model)
-
-
-def _locate_folder(run: RunDir, folder: Path) -> str:
-    """Returns the path of an exported folder, or its URI in object storage."""
-    return join_url(run.uri, folder.name) if run.uri else str(folder)
-
-
-def check_results(job: WorkerJob, result: WorkerResult) -> None:
-    """Raises ClusterError unless this machine sees the results of the workers in the run directory."""
-    deadline = time.monotonic() + _SHARED_FOLDER_DELAY_S
-    while missing := _find_missing_result(job, result):
-        if time.monotonic() > deadline:
-            raise ClusterError(
-                str(job.run.path),
-                f"the workers have finished, but {missing} is not here.",
-                "Set run.dir or run.storage_path to a folder that all nodes share.",
-            )
-        time.sleep(0.5)
 
 
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
@@ -219,6 +190,4 @@ def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     has_new_steps = result.steps > first_step
     if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
         return f"the last line of {METRICS_FILE}"
-    if result.exported_step is not None and not (job.run.uri or job.run.export.is_dir()):
-        return "the exported model"
     return None

@@ -4,18 +4,18 @@ import csv
 import io
 import json
 import logging
-import os
-import subprocess
-import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, RaylmError
 from raylm.runs.checkpoints.layout import find_checkpoint
+from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
+from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.trial_configs import TrialConfigs
@@ -146,16 +146,22 @@ def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -
         return _BestFiles(str(path))
     if not trial_configs.config.export_best:
         return _BestFiles(str(path), checkpoint)
-    export = subprocess.run(  # a separate process releases its memory, and has no progress bars
-        [sys.executable, "-m", "raylm.cli", "export", str(link), "--step", "best"],
-        stdout=subprocess.DEVNULL,
-        env={**os.environ, "HF_HUB_DISABLE_PROGRESS_BARS": "1"},
-    )
-    if export.returncode:
-        logger.warning("The best checkpoint could not be exported. Train its settings again: raylm train %s", path)
-    if export.returncode or not run.export.is_dir():
-        return _BestFiles(str(path), checkpoint)
-    return _BestFiles(str(path), checkpoint, str(run.export))
+    has_model = _export_best(link.resolve())
+    return _BestFiles(str(path), checkpoint, str(run.export) if has_model else None)
+
+
+def _export_best(run_dir: Path) -> bool:
+    """Exports a trial's best checkpoint. Returns whether it has written a model."""
+    from raylm.training.export import read_export_source  # imports PyTorch
+
+    try:
+        config, checkpoint = read_export_source(run_dir, "best")
+        with watch_export(run_dir):
+            return run_export(config, RunDir(run_dir), checkpoint).export_dir is not None
+    except Exception as error:  # the sweep's other results are still valid
+        message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step best"
+        logger.warning(message, error, run_dir, exc_info=not isinstance(error, RaylmError))
+        return False
 
 
 def build_result_rows(trial_configs: TrialConfigs, state: SweepState) -> list[dict[str, Any]]:

@@ -235,30 +235,30 @@ def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepRes
     config = trial_configs.config
     address = checked.configs[0].cluster.address
     num_cpus = count_local_cpus(checked.configs, config.max_concurrent_trials) if is_local(address) else 1
-    with closing(Journal(trial_configs.sweep_dir)) as journal:
-        with (
-            connect_to_ray(address, num_cpus=num_cpus),
-            work_folder(trial_configs.sweep_dir / "copied-rows") as scratch,
-        ):
-            nodes = list_nodes()
-            with _name_file_in_errors(source):
-                resources, concurrency = plan_resources(
-                    checked.configs, config.resources, config.max_concurrent_trials, nodes
-                )
-            controller = SweepController(trial_configs, checked.search, journal, resources, retry_failed=retry_failed)
-            if controller.has_more_trials():
-                from raylm.tuning.ray_tune import run_on_tune
+    with (
+        closing(Journal(trial_configs.sweep_dir)) as journal,
+        connect_to_ray(address, num_cpus=num_cpus),
+        work_folder(trial_configs.sweep_dir / "copied-rows") as scratch,
+    ):
+        nodes = list_nodes()
+        with _name_file_in_errors(source):
+            resources, concurrency = plan_resources(
+                checked.configs, config.resources, config.max_concurrent_trials, nodes
+            )
+        controller = SweepController(trial_configs, checked.search, journal, resources, retry_failed=retry_failed)
+        if controller.has_more_trials():
+            from raylm.tuning.ray_tune import run_on_tune
 
-                warn_if_stop_is_short()
-                data = _prepare_datasets(trial_configs, checked.configs, scratch)
-                with (
-                    closing(controller),
-                    on_first_signal(controller.interrupt),
-                    show_progress(SweepProgress(controller).format_lines),
-                ):
-                    run_on_tune(controller, data, concurrency=concurrency)
-            else:
-                logger.info("there are no more trials to run")
+            warn_if_stop_is_short()
+            data = _prepare_datasets(trial_configs, checked.configs, scratch)
+            with (
+                closing(controller),
+                on_first_signal(controller.interrupt),
+                show_progress(SweepProgress(controller).format_lines),
+            ):
+                run_on_tune(controller, data, concurrency=concurrency)
+        else:
+            logger.info("there are no more trials to run")
         result = finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
     if controller.error is not None:  # after the results, which are those of the trials so far
         raise controller.error

@@ -346,6 +346,12 @@ def uses_local_ray() -> bool:
     return os.environ.get(_OWN_RAY) == "1"
 
 
+def is_on_cluster() -> bool:
+    """Returns whether this process is connected to a cluster, rather than to a Ray that it started, or to none."""
+    ray = sys.modules.get("ray")  # if it is not imported, it is not connected
+    return bool(ray and ray.is_initialized()) and not uses_local_ray() and not has_started_ray()
+
+
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order

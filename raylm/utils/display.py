@@ -57,11 +57,16 @@ def make_log_formatter() -> logging.Formatter:
     return logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S")
 
 
-class _DefaultHandler(logging.Handler):
+class InternalHandler(logging.Handler):
+    """Base class of the handlers that raylm adds. They don't mean that the program has configured logging."""
+
+
+class _DefaultHandler(InternalHandler):
     """Prints log lines until the program adds a handler of its own."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if logging.root.handlers or logging.getLogger("raylm").handlers != [self]:
+        handlers = [*logging.root.handlers, *logging.getLogger("raylm").handlers]
+        if not all(isinstance(handler, InternalHandler) for handler in handlers):
             return
         is_information = record.levelno < logging.WARNING
         stream = sys.stdout if is_information and is_notebook() else sys.stderr  # notebooks show stderr in red

@@ -54,6 +54,16 @@ def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
 
 
 @pytest.mark.usefixtures("instant")
+def test_the_export_has_a_progress_bar(tmp_path: Path) -> None:
+    terminal = Terminal()
+    with watch_run(tmp_path, terminal):
+        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
+        write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
+        write_lines(tmp_path / "events.jsonl", {"phase": "exporting"}, {"export_percent": 40})
+    assert "exporting  [########------------] 40%  step 4/4" in terminal.getvalue()
+
+
+@pytest.mark.usefixtures("instant")
 def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

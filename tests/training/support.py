@@ -25,6 +25,7 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import Report, WorkerData, WorkerJob
+from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import run_worker
 
@@ -136,8 +137,8 @@ def run_in_process(
     report: Report | None = None,
     is_trial: bool = False,
 ) -> list[dict[str, Any]]:
-    """Runs a worker in this process, and returns the lines of metrics.jsonl. stop_after: number of steps after which
-    it is killed."""
+    """Runs a worker and then the export in this process, and returns the lines of metrics.jsonl. stop_after: number of
+    steps after which it is killed."""
     from raylm.runs.metrics import read_metrics
 
     plan = make_plan(config, rows)
@@ -160,7 +161,8 @@ def run_in_process(
         data = WorkerData(train, evaluation, rows.missing, rollouts, report=report)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
-            run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
+            result = run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
+        export_trained_model(job, result)
     except Killed:
         pass
     finally:

@@ -14,12 +14,8 @@ import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.load import load_model
-from raylm.models.prepare import prepare_model
-from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.run_dir import RunDir
 from raylm.training.checks import check_before_start
-from raylm.training.export import export
 from raylm.training.resolve import make_paths_absolute, resolve
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process
@@ -72,14 +68,13 @@ def test_the_first_step_is_that_of_the_merged_model(tiny_model_dir: Path, adapte
 
 
 def test_an_adapter_that_cannot_be_written_does_not_cost_the_merged_model(tiny_model_dir: Path, tmp_path: Path) -> None:
-    config = _config(tiny_model_dir, tmp_path)
-    model = prepare_model(load_model(config.model, torch.device("cpu")), config)
+    config = _config(tiny_model_dir, tmp_path, "training.max_steps=1", "export.enabled=true")
     run = RunDir(tmp_path / "run")
-    (tmp_path / "run").mkdir()
+    run.path.mkdir()
     run.adapter.write_text("a file in its place")
     run.adapter.with_name(f".adapter.{os.getpid()}.replaced").mkdir()
     with pytest.raises(OSError, match=r"adapter"):
-        export(config, run, model, CheckpointMeta(1, {}))
+        run_in_process(config, ROWS)
     assert (run.export / "model.safetensors").is_file()
 
 

@@ -39,7 +39,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
         started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
         started.job.run.path.mkdir(exist_ok=True)
         monkeypatch.setattr("raylm.tuning.trainable.start_run", lambda *_, **__: nullcontext(started))
-        monkeypatch.setattr("raylm.tuning.trainable.run_workers", lambda _: train() or WorkerResult(9, None, None))
+        monkeypatch.setattr("raylm.tuning.trainable.run_workers", lambda _: train() or WorkerResult(9, None))
         return RunningTrial(TrialPlan(0, resolved, "eval/loss", interval, 0, Resources(1, 1, False)), {})
 
     return begin

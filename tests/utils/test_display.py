@@ -22,6 +22,11 @@ work("first")
 work("second")
 """
 CONFIGURE = "logging.basicConfig(format='own: %(message)s')"
+RECORD = """
+from raylm.utils.display import InternalHandler
+work = shows_log(lambda name, work=work: (logging.root.addHandler(InternalHandler(logging.ERROR)), work(name)))
+"""
+"""Adds a handler during the call, as an export in the driver does."""
 
 
 @pytest.mark.parametrize(
@@ -29,6 +34,7 @@ CONFIGURE = "logging.basicConfig(format='own: %(message)s')"
     [
         ("", "", ["INFO first began", "WARNING first warns", "INFO second began", "WARNING second warns"]),
         ("logging.getLogger('raylm').setLevel('WARNING')", "", ["WARNING first warns", "WARNING second warns"]),
+        (RECORD, "", ["INFO first began", "WARNING first warns", "INFO second began", "WARNING second warns"]),
         (CONFIGURE, "", ["own: first warns", "own: second warns"]),
         ("", CONFIGURE, ["INFO first began", "WARNING first warns", "own: second began", "own: second warns"]),
     ],

@@ -77,6 +77,16 @@ def record_peaks(model: nn.Module, peaks: list[float]) -> AbstractContextManager
 
 
 @contextmanager
+def track_blocks(model: "PreTrainedModel | PeftModel", advance: Callable[[float], None]) -> Iterator[None]:
+    """Within the block, calls `advance` after each decoder block, with the block's fraction of a forward pass."""
+    blocks = get_decoder_blocks(model)
+    with ExitStack() as stack:
+        for block in blocks:
+            stack.enter_context(block.register_forward_hook(lambda *_: advance(1 / len(blocks))))
+        yield
+
+
+@contextmanager
 def _hook_outputs(model: nn.Module, function: Callable[[Tensor], Tensor | None]) -> Iterator[None]:
     def call(module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor | tuple[Tensor, ...]) -> Tensor | None:
         if isinstance(output, Tensor) and output.is_floating_point() and output.numel():

@@ -2,10 +2,14 @@
 
 A change below half the spacing of bf16 values is rounded away, so a short or gentle run can lose most of it in the
 dtype of its base model. All models here are memory-mapped, and run one decoder block at a time.
+
+A forward pass of a large model takes minutes on a CPU, so an ordinary export needs only four: the trained model, its
+base, the written model, and one that rounds as a 16-bit engine does.
 """
 
 import copy
 import logging
+import re
 import shutil
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,14 +20,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import use_low_rank_products
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.comparison import compute_rms_distance, is_within_rounding, measure_change_fraction
-from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs
+from raylm.models.export.log_probs import compute_probe_log_probs, round_outputs, track_blocks
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.export.save import export_model
 from raylm.models.export.weight_change import measure_weight_fractions
@@ -47,6 +51,8 @@ _WITHOUT_FP16 = ("gemma2", "gemma3", "glm4")
 """Beginnings of the `model_type`s that vLLM 0.32 does not run in fp16."""
 _MAX_FRACTION_ERROR = 0.25
 """Standard error above which a fraction is unknown."""
+_ADAPTER_WEIGHT = re.compile(r"\.(lora_|trainable_tokens_delta|modules_to_save\.)")
+"""Matches the names that PEFT gives to an adapter's weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +64,7 @@ class TrainedModel:
     base: the weights of the base model, by name.
     probe: has the log-probabilities of the trainer and of the base model.
     peak: largest magnitude of an activation on the probe.
+    advance: reports progress, in fractions of a forward pass.
     """
 
     model: "PreTrainedModel"
@@ -66,6 +73,7 @@ class TrainedModel:
     probe: Probe
     peak: float
     trust_remote_code: bool = False
+    advance: Callable[[float], None] = lambda fraction: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,21 +132,26 @@ def export_and_read_back(
     return WrittenModel(name, probe.kept_ratio)
 
 
-def read_back_adapter(probe: Probe, base: "PreTrainedModel", folder: Path, name: str) -> float | None:
-    """Writes the verify.json of an adapter folder. Logs and returns the kept fraction of the training's change.
+def read_back_adapter(trained: TrainedModel, base: "PreTrainedModel", folder: Path, name: str) -> Probe:
+    """Writes and returns the verify.json of an adapter folder, and logs the kept fraction of the training's change.
 
-    probe: has the log-probabilities of the trainer.
+    trained: its `model` has the adapter's layers.
     base: the model without the adapter.
     name: for messages.
     """
+    probe = trained.probe.drop_default_system_chats()
     with warn_if_unreadable(name):
         if probe.prompts:
-            probe = _add_adapter_log_probs(probe, attach_adapter(base, folder))
+            peft_model = attach_adapter(base, folder)
+            written = probe.trained
+            if not _has_same_adapter(peft_model.get_base_model(), trained.model):
+                written = compute_probe_log_probs(peft_model, probe.prompts)
+            probe = _add_adapter_rounding(replace(probe, written=written), peft_model, trained.advance)
             is_exact = probe.written == probe.trained != probe.base  # also for a change that is too small to measure
             probe = replace(probe, kept_ratio=1.0 if is_exact else _estimate_kept_fraction(probe))
             _log_kept_fraction(name, probe)
     probe.write(folder)
-    return probe.kept_ratio
+    return probe
 
 
 def attach_adapter(base: "PreTrainedModel", folder: Path) -> "PeftModel":
@@ -171,7 +184,7 @@ def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> f
     if probe is None or reason:
         logger.info("%s: the fraction of a training's change cannot be measured, because %s.", source, reason)
         return None
-    probe = _add_log_probs(replace(probe, is_quantized=True, dtype_ratios={}), model)
+    probe = _add_log_probs(replace(probe, is_quantized=True, dtype_ratios={}, rounding=0.0), model)
     probe = replace(probe, kept_ratio=_estimate_kept_fraction(probe))
     probe.write(folder)
     _log_kept_fraction("the converted model", probe, "Choose a more precise type.")
@@ -240,7 +253,7 @@ def _read_back(trained: TrainedModel, folder: Path, target: Path) -> Probe:
         fractions = measure_weight_fractions(trained.base, trained.weights(), [lambda name, _: stored[name]])
         probe = replace(probe, kept_ratio=fractions[0] if fractions else None)
         if probe.prompts:
-            probe = _add_log_probs(probe, model)
+            probe = _add_log_probs(probe, model, trained.advance)
     if model is None:
         _check_loadable(config, target, scores=scores)
     # A few weights can matter much, so the log-probabilities count where they show a loss beyond their noise.
@@ -265,19 +278,38 @@ def _check_loadable(config: ModelConfig, target: Path, *, scores: bool) -> None:
         raise ModelError(str(target), problem, f"They are in {kept}.") from None
 
 
-def _add_log_probs(probe: Probe, model: "PreTrainedModel") -> Probe:
-    written = compute_probe_log_probs(model, probe.prompts)
-    rounded = compute_probe_log_probs(model, probe.prompts, round_outputs(model))
+def _add_log_probs(
+    probe: Probe, model: "PreTrainedModel", advance: Callable[[float], None] = lambda fraction: None
+) -> Probe:
+    """Adds `written`, and `rounding` unless it was already measured with the adapter."""
+    written = compute_probe_log_probs(model, probe.prompts, track_blocks(model, advance))
+    if probe.rounding:
+        return replace(probe, written=written)
+    rounded = compute_probe_log_probs(model, probe.prompts, round_outputs(model), track_blocks(model, advance))
     return replace(probe, written=written, rounding=compute_rms_distance(rounded, written))
 
 
-def _add_adapter_log_probs(probe: Probe, peft_model: "PeftModel") -> Probe:
-    """Also measures `dtype_ratios`. An engine adds the result of an adapter to that of the base after it has rounded
-    this, so it loses a small change as a merge does."""
-    probe = replace(probe, written=compute_probe_log_probs(peft_model, probe.prompts))
+def _has_same_adapter(loaded: nn.Module, trained: nn.Module) -> bool:
+    """Returns whether two models with the same base have equal adapters: the same layers, settings and weights."""
+
+    def list_settings(model: nn.Module) -> list[object]:
+        return [getattr(module, key, None) for module in model.modules() for key in ("scaling", "token_indices")]
+
+    loaded_weights = dict(loaded.named_parameters())
+    trained_weights = dict(trained.named_parameters())
+    if loaded_weights.keys() != trained_weights.keys() or list_settings(loaded) != list_settings(trained):
+        return False
+    names = [name for name in trained_weights if _ADAPTER_WEIGHT.search(name)]
+    return all(torch.equal(loaded_weights[name], trained_weights[name]) for name in names)
+
+
+def _add_adapter_rounding(probe: Probe, peft_model: "PeftModel", advance: Callable[[float], None]) -> Probe:
+    """Adds `rounding` and `dtype_ratios`. An engine adds an adapter's output to the base's rounded output, so it loses
+    a small change just as a merge does. fp16 needs its own pass only if bf16 loses the change."""
     fractions = {}
     for name in ("bf16", "fp16"):
-        rounded = compute_probe_log_probs(peft_model, probe.prompts, round_outputs(peft_model, DTYPES[name]))
+        hooks = (round_outputs(peft_model, DTYPES[name]), track_blocks(peft_model, advance))
+        rounded = compute_probe_log_probs(peft_model, probe.prompts, *hooks)
         if name == "bf16":
             probe = replace(probe, rounding=compute_rms_distance(rounded, probe.written))
         fraction = measure_change_fraction(probe, rounded, probe.base)

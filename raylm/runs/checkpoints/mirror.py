@@ -117,12 +117,20 @@ class Mirror:
 
 def find_newest_in_mirror(uri: str) -> str | None:
     """Returns the URI of the newest complete checkpoint in a mirror, or None. Raises CheckpointError."""
+    names = _list_names(uri)
+    return join_url(uri, names[-1]) if names else None
+
+
+def list_mirrored_metas(uri: str) -> list[CheckpointMeta]:
+    """Returns the descriptions of the complete checkpoints in a mirror, oldest first. Raises CheckpointError."""
+    return [read_mirrored_meta(join_url(uri, name)) for name in _list_names(uri)]
+
+
+def _list_names(uri: str) -> list[str]:
     try:
-        filesystem, base = _resolve(uri)
-        names = sorted(_list_complete(filesystem, base))
+        return sorted(_list_complete(*_resolve(uri)))
     except OSError as error:
         raise CheckpointError(format_path(uri), f"cannot be read: {error}.", _CHECK_ACCESS) from None
-    return join_url(uri, names[-1]) if names else None
 
 
 def is_copy(path: Path, uri: str) -> bool:

@@ -7,9 +7,12 @@ A restart helps after a lost process, device or connection. Any other error woul
 import errno
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 
+from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, RunDirError, first_line
 from raylm.runs.metrics import read_events
+from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
 
@@ -30,14 +33,19 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
 
     where: the process that raised it, such as `rank 1 on node-2`.
     """
-    if isinstance(error, RaylmError):
-        return error
     events = read_events(job.run.path)
     phase = events[-1]["phase"] if events else "starting"
     config = job.config
     choices = [event["checkpointing"] for event in events if "checkpointing" in event]
     if choices and config.training.gradient_checkpointing == "auto":
         config = config.replace_checkpointing(choices[-1])
+    return explain_in_phase(error, config, phase=phase, where=where)
+
+
+def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where: str) -> Exception:
+    """Does the same as `explain_error` if the phase is known."""
+    if isinstance(error, RaylmError):
+        return error
     memory_error = explain_memory(error, config, phase=phase, where=where)
     if memory_error is not None:
         return memory_error
@@ -47,6 +55,13 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     if missing or isinstance(error, ImportError):
         return ClusterError(where, f"{missing[0] if missing else error}.", "Install the same packages on all nodes.")
     return error
+
+
+def record_failure(run: RunDir, error: Exception) -> None:
+    """Writes the error that ended a run into its directory, for `raylm runs`, the report and the web UI."""
+    message = str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
+    with suppress(OSError):  # the disk may be full
+        run.failure.write_text(message)
 
 
 def describe_loss(error: Exception) -> str:

@@ -84,8 +84,8 @@ def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[None]:
     import ray
 
     run.path.mkdir(parents=True, exist_ok=True)
-    (run.path / METRICS_FILE).write_bytes(ray.get(driver.read.remote(METRICS_FILE)))
-    (run.path / EVENTS_FILE).write_bytes(b"")
+    for name in (METRICS_FILE, EVENTS_FILE):
+        (run.path / name).write_bytes(ray.get(driver.read.remote(name)))
     sent = {name: _read_state(run.path / name) for name in (METRICS_FILE, EVENTS_FILE)}
     stop = threading.Event()
 

@@ -4,7 +4,8 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import metadata
 
@@ -38,6 +39,8 @@ logger = logging.getLogger(__name__)
 _WORKER_GPU_FRACTION = 0.55
 """GPUs of a worker that shares its GPU with an engine."""
 _CONNECT_S = 20
+_SHARED_FOLDER_DELAY_S = 90.0
+"""Maximum time until a file of another node appears: network file systems cache the content of folders."""
 _PORTS: list[socket.socket] = []
 """Sockets of `open_port`."""
 
@@ -320,6 +323,22 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
         "Set run.dir or run.storage_path to a folder that all nodes share, or run.storage_path to a URL such as "
         "s3://bucket/runs.",
     )
+
+
+def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None]) -> None:
+    """Waits until this machine sees what other nodes have written into the run directory. Raises ClusterError.
+
+    find_missing_result: describes the first result that isn't here yet, or returns None.
+    """
+    deadline = time.monotonic() + _SHARED_FOLDER_DELAY_S
+    while missing := find_missing_result():
+        if time.monotonic() > deadline:
+            raise ClusterError(
+                str(run.path),
+                f"the workers have finished, but {missing} is not here.",
+                "Set run.dir or run.storage_path to a folder that all nodes share.",
+            )
+        time.sleep(0.5)
 
 
 def count_cpus() -> int:

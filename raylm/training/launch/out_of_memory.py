@@ -4,6 +4,7 @@ import re
 
 from raylm.config.train import TrainConfig
 from raylm.errors import TrainingError
+from raylm.runs.progress import EXPORTING
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
@@ -27,7 +28,7 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
         amounts = _describe_gpu_memory(text)
     else:
         return None
-    if phase == "exporting":
+    if phase == EXPORTING:
         remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
     else:
         settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU")

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, RaylmError, TrainingError, first_line
+from raylm.errors import ClusterError, TrainingError, first_line
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror, is_copy
 from raylm.runs.control import STOP_FILE
@@ -22,7 +22,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
 from raylm.training.job import WorkerData, WorkerJob, WorkerResult
-from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error
+from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error, record_failure
 from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
     Resources,
@@ -152,9 +152,7 @@ def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver
         return result
     except Exception as error:
         cause = _find_cause(error, job)
-        message = str(cause) if isinstance(cause, RaylmError) else f"{type(cause).__name__}: {cause}"
-        with contextlib.suppress(OSError):  # the disk may be full
-            job.run.failure.write_text(message)
+        record_failure(job.run, cause)
         raise cause from None
 
 
@@ -315,7 +313,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
         job = replace(job, start_from=start.checkpoint)
         worker_data = _build_worker_data(job, data, rank=rank, world_size=world_size)
         report = None if settings["in_driver"] else partial(report_to_ray_train, job.run)
-        return run_worker(
+        result = run_worker(
             job,
             replace(worker_data, send=start.send, report=report),
             device,
@@ -324,6 +322,7 @@ def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
             is_node_preempted=is_preempted,
             host_share=data.resources.compute_host_share(read_node_resources()),
         )
+    return replace(result, node_id=ray.get_runtime_context().get_node_id())
 
 
 def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size: int) -> WorkerData:

@@ -146,7 +146,7 @@ def plan_training(
         limit_source=limit_source,
         memory=memory,
         node_workers=node_workers,
-        node_bytes=node_workers * rank_bytes + chosen.exporting,
+        node_bytes=max(node_workers * rank_bytes, chosen.exporting),
         node_limit_bytes=node_limit,
     )
 

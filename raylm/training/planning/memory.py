@@ -62,7 +62,7 @@ class Memory:
     loading: maximum while the model loads.
     peak: maximum on the device at any time.
     host: offloaded tensors, the exact values of parked blocks, and the copy for writing a checkpoint.
-    exporting: additional host memory of rank 0 while it exports the model.
+    exporting: host memory of the export, which runs after the workers have ended.
     """
 
     name: str

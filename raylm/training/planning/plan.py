@@ -27,7 +27,7 @@ class Plan(ReadableResult):
     seconds: duration at `tokens_per_second`.
     limit_bytes: memory for the tensors of a rank.
     memory: memory of a rank for each strategy.
-    node_bytes: maximum host memory that the workers of a node like this machine need.
+    node_bytes: maximum host memory that the workers or the export need on a node like this machine.
     node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
 
     Example:

@@ -1,11 +1,10 @@
-"""Runs one training worker: loads the model, trains, and exports. Does not import Ray; training/launch/ray_train.py
+"""Runs one training worker: loads the model and trains it. Does not import Ray; training/launch/ray_train.py
 calls it."""
 
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
@@ -23,8 +22,6 @@ from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
-from raylm.runs.checkpoints.mirror import copy_results
-from raylm.runs.control import REQUESTED
 from raylm.runs.environment import write_host
 from raylm.runs.metrics import EventsWriter
 from raylm.training.callbacks.base import Callback, Run
@@ -47,7 +44,6 @@ from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import resolve_precision
 from raylm.utils.files import write_atomically
-from raylm.utils.filesystem import join_url
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -141,7 +137,7 @@ def run_worker(
     is_node_preempted: Callable[[], bool] = lambda: False,
     host_share: float = 1.0,
 ) -> WorkerResult:
-    """Trains on this rank. Rank 0 also exports the model.
+    """Trains on this rank, and ends with a complete checkpoint.
 
     is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
     host_share: the fraction of the node's host memory that this worker may use.
@@ -151,7 +147,7 @@ def run_worker(
     write_host(job.run.path)
     if events:
         events.write("loading the model")
-        job.run.stopped.unlink(missing_ok=True)  # left by workers that were lost during the export
+        job.run.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
     loss_scaling = config.strategy != "deepspeed"
     precision = resolve_precision(config.training.precision, device, loss_scaling=loss_scaling)
     start_step = job.read_start_step()
@@ -205,19 +201,9 @@ def run_worker(
     for callback in callbacks:
         if isinstance(callback, Reports):
             callback.send(run)
-    exported_step = None
     if events and run.stopped:
         write_atomically(job.run.stopped, run.stopped)
-    if events and config.export.enabled and run.stopped != REQUESTED and not job.replay:
-        from raylm.training.export import export_at_end  # imports the chat templates, which takes long
-
-        events.write("exporting")
-        exported = export_at_end(job, strategy)
-        exported_step = exported.step if exported.export_dir else None
-        for folder in filter(None, (exported.adapter_dir, exported.export_dir)):
-            if job.run.uri:
-                copy_results(Path(folder), join_url(job.run.uri, Path(folder).name))
-    return WorkerResult(run.step, run.stopped, exported_step)
+    return WorkerResult(run.step, run.stopped)
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:

@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 import torch
 from peft import PeftModel
-from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
+from safetensors.torch import load_file, save_file
+from torch.nn.modules.module import register_module_forward_pre_hook
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer, LlamaModel
 
 import raylm
 from raylm.cli import main
@@ -19,6 +21,8 @@ from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.errors import ModelError
 from raylm.inference.generate import check_generation
 from raylm.models.export import read_back, save
+from raylm.models.export.comparison import compare_with_trainer
+from raylm.models.export.probe import read_probe
 from raylm.models.folder import resolve_model_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.serving.engine_args import build_vllm_argv
@@ -51,7 +55,8 @@ def read(folder: Path, name: str = "verify.json") -> Any:
 def log_probs(model: Any, prompts: list[list[int]]) -> np.ndarray:
     """One prompt at a time, without raylm."""
     rows = [
-        model.eval()(torch.tensor([ids])).logits[0].log_softmax(-1)[range(len(ids) - 1), ids[1:]] for ids in prompts
+        model.eval()(torch.tensor([ids])).logits[0].float().log_softmax(-1)[range(len(ids) - 1), ids[1:]]
+        for ids in prompts
     ]
     return torch.cat(rows).numpy()
 
@@ -72,6 +77,59 @@ def test_a_gentle_adapter_is_merged_into_a_type_that_keeps_it(base: Path, gentle
     assert read(gentle / "export")["kept_ratio"] == pytest.approx(share, abs=0.03)
     assert read(gentle / "adapter")["kept_ratio"] == pytest.approx(1, abs=0.001)
     assert str(gentle.parent.parent) not in (gentle / "export/verify.json").read_text()
+
+
+@pytest.mark.parametrize("folder", ["export", "adapter"])
+def test_the_base_is_rejected_after_a_gentle_lora_run(base: Path, gentle: Path, folder: str) -> None:
+    probe = read_probe(gentle / folder)
+    assert probe is not None
+    trained = load(gentle / "export") if folder == "export" else with_adapter(base, gentle)
+    for model, verdict in ((load(base), "no"), (trained, "yes")):
+        assert compare_with_trainer(probe, list(log_probs(model, probe.prompts)), is_fp32=True).verdict == verdict
+    # The noise of a 16-bit server may hide the difference, but must not certify the base.
+    in_bf16 = log_probs(load(base).bfloat16(), probe.prompts)
+    assert compare_with_trainer(probe, list(in_bf16), is_fp32=False).verdict != "yes"
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_passes"),
+    [((*LORA, ONE_PASS), 4), (FULL, 4), ((*LORA, ONE_PASS, GENTLE), 5)],
+    ids=["lora", "full", "gentle"],
+)
+def test_an_ordinary_export_takes_four_forward_passes(
+    base: Path, tmp_path: Path, settings: tuple[str, ...], num_passes: int
+) -> None:
+    """If bf16 would lose an adapter's change, one more pass finds out whether fp16 keeps it."""
+    run = train_and_export(base, tmp_path, *settings, "export.enabled=false")
+    modules: list[torch.nn.Module] = []
+    with register_module_forward_pre_hook(lambda module, _: modules.append(module)):
+        raylm.export(run)
+    assert sum(isinstance(module, LlamaModel) for module in modules) == num_passes
+    for file in run.glob("*/verify.json"):
+        probe = read(file.parent)
+        assert probe["written"]
+        assert probe["rounding"] > 0
+
+
+@pytest.mark.parametrize("damage", ["weights", "scale"])
+def test_an_adapter_whose_files_differ_from_the_trained_one_is_measured(
+    base: Path, gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
+    def write_half(model: Any, tokenizer: Any, folder: Path) -> None:
+        save.export_adapter(model, tokenizer, folder)
+        file = folder / "adapter_model.safetensors"
+        config = read(folder, "adapter_config.json")
+        if damage == "weights":
+            save_file({key: value / 2 if "lora_B" in key else value for key, value in load_file(file).items()}, file)
+        else:
+            (folder / "adapter_config.json").write_text(json.dumps({**config, "lora_alpha": config["lora_alpha"] / 2}))
+
+    run = shutil.copytree(gentle, tmp_path / "run")
+    monkeypatch.setattr(export, "export_adapter", write_half)
+    raylm.export(run)
+    probe = read(run / "adapter")
+    np.testing.assert_allclose(probe["written"], log_probs(with_adapter(base, run), probe["prompts"]), atol=3e-5)
+    assert probe["kept_ratio"] == pytest.approx(0.5, abs=0.05)
 
 
 @pytest.mark.parametrize(("rate", "dtype"), [(1e-2, "bfloat16"), (6e-5, "float16"), (2e-7, "float32")])
@@ -104,19 +162,15 @@ def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
 @pytest.mark.parametrize(
     "settings", [(), ("training.ema_decay=0.9",), ("training.method=lisa", "lisa.num_active_layers=1")]
 )
-def test_the_trainers_values_come_from_memory_or_from_the_checkpoint(
-    base: Path, tmp_path: Path, settings: tuple[str, ...]
-) -> None:
+def test_the_trainers_values_come_from_the_checkpoint(base: Path, tmp_path: Path, settings: tuple[str, ...]) -> None:
     run = train_and_export(base, tmp_path, *FULL, GENTLE, "export.dtype=bf16", *settings)
     state = read_checkpoint(find_newest_checkpoint(run / "checkpoints") or Path())
     model = load(base)
     for name, weight in model.named_parameters():
         weight.data = state.get(f"optimizer/{name}/ema", state.get(f"model/{name}", weight.data))
-    from_memory = read(run / "export")
-    raylm.export(run)
-    for probe in (from_memory, read(run / "export")):
-        np.testing.assert_allclose(probe["trained"], log_probs(model, probe["prompts"]), atol=3e-5)
-        assert probe["kept_ratio"] < 0.9
+    probe = read(run / "export")
+    np.testing.assert_allclose(probe["trained"], log_probs(model, probe["prompts"]), atol=3e-5)
+    assert probe["kept_ratio"] < 0.9
 
 
 def test_large_changes_of_a_few_rows_do_not_hide_the_loss_of_the_others() -> None:

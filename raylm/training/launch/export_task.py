@@ -1,0 +1,179 @@
+"""Exports a checkpoint after the workers have released their GPUs, for runs and for sweeps.
+
+A local run exports in the driver. On a cluster, the driver may be on a head node with little memory, so a Ray task
+without GPUs exports instead. It prefers rank 0's node, which already has the base model and the checkpoint.
+"""
+
+import socket
+import traceback
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raylm.config.train import TrainConfig
+from raylm.errors import ClusterError, RaylmError
+from raylm.runs.checkpoints.layout import parse_checkpoint_step
+from raylm.runs.checkpoints.mirror import copy_results, fetch_checkpoint, is_copy
+from raylm.runs.control import REQUESTED
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.progress import EXPORTING
+from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import log_to_events
+from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
+from raylm.training.launch.file_sync import send_small_files, start_receiver
+from raylm.training.launch.nodes import count_cpus, wait_for_results
+from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
+from raylm.utils.filesystem import join_url
+from raylm.utils.placement import Node, Placement, list_nodes
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
+    from raylm.training.export import ExportResult
+
+
+def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult | None":
+    """Exports the checkpoint that `export.which` selects. Call it on the driver after the workers have ended.
+
+    Returns None if `export.enabled` is false or the user has stopped the run. If the export fails, marks the run as
+    failed and raises the error.
+    """
+    if not job.config.export.enabled or result.stopped == REQUESTED:
+        return None
+    from raylm.training.export import select_checkpoint  # imports PyTorch
+
+    EventsWriter(job.run.path).write(EXPORTING)
+    try:
+        checkpoint = select_checkpoint(job.config, job.run) or job.start_from
+        assert checkpoint is not None, "a run ends with a checkpoint"
+        # The workers have hashed the checkpoint that they started from, and all that they wrote.
+        start_step = job.attempts[-1].first_step if job.attempts else 0
+        is_older = checkpoint != job.start_from and parse_checkpoint_step(checkpoint) < start_step
+        return run_export(job.config, job.run, checkpoint, check_digests=is_older, node_id=result.node_id)
+    except Exception as error:
+        record_failure(job.run, error)
+        raise
+
+
+def run_export(
+    config: TrainConfig, run: RunDir, checkpoint: Path, *, check_digests: bool = True, node_id: str | None = None
+) -> "ExportResult":
+    """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
+
+    check_digests: see `export_checkpoint`.
+    node_id: the node to prefer.
+
+    If the run is in object storage, uploads the files and returns their URIs.
+    """
+    if not is_on_cluster():
+        return _export_here(config, run, checkpoint, check_digests, is_driver=True)
+    exported = _export_on_cluster(config, run, checkpoint, check_digests, node_id)
+    if not run.uri:
+        folder = run.export if exported.export_dir else run.adapter
+        wait_for_results(run, lambda: None if folder.is_dir() else "the exported model")
+    return exported
+
+
+def choose_export_node(
+    nodes: Sequence[Node], placement: Placement, preferred: str | None, lost: Collection[str]
+) -> str:
+    """Returns the id of the preferred node if it's still there, or else of the worker node with the most memory.
+
+    Nodes that can't run a worker, such as the head, are the last resort. lost: nodes on which an export was lost.
+    """
+    worker_nodes = [node for node in placement.select(nodes) if node.resources.get("CPU")]
+
+    def rate(node: Node) -> tuple[bool, bool, bool, float]:
+        return node in worker_nodes, node.id not in lost, node.id == preferred, node.resources.get("memory", 0)
+
+    return max(nodes, key=rate).id
+
+
+def _export_on_cluster(
+    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, node_id: str | None
+) -> "ExportResult":
+    """Runs the task, and repeats it up to `cluster.max_failures` times if its process or its node is lost.
+
+    Ray's own retries would repeat a task that runs out of memory forever, and its soft node affinity would fall back to
+    the head node. The task reserves no CPU, because a queued job may take them all as soon as the workers end.
+    """
+    import ray
+    from ray import exceptions
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    environment = {"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}}
+    remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_export_in_task)
+    driver = start_receiver(run) if run.uri else None
+    lost: list[str] = []
+    while True:
+        node = choose_export_node(list_nodes(), config.cluster.placement, node_id, lost)
+        on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, check_digests, driver)
+        try:
+            exported: ExportResult = get_results([task])[0]
+            return exported
+        except (exceptions.WorkerCrashedError, exceptions.NodeDiedError, exceptions.TaskUnschedulableError) as error:
+            lost.append(node)
+            if len(lost) > config.cluster.max_failures:
+                problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}"
+                remedy = "The checkpoint is complete: export it with training.resume=auto or `raylm export`."
+                raise ClusterError("the export", problem, remedy) from None
+            EventsWriter(run.path).write_message(
+                warning=f"The export was lost and starts again: {describe_loss(error)}"
+            )
+        except exceptions.OutOfMemoryError as error:
+            raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None
+        finally:
+            ray.cancel(task, force=True)  # after ctrl-c, it must not keep writing into an unlocked run directory
+
+
+def _export_in_task(
+    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, driver: "ActorHandle | None"
+) -> "ExportResult":
+    """Runs in the Ray task. driver: receives the progress and the log if this node has its own run directory."""
+    import torch
+
+    torch.set_num_threads(count_cpus())  # Ray's default is one thread
+    try:
+        with send_small_files(run, driver) if driver and not run.attempt_marker.is_file() else nullcontext():
+            return _export_here(config, run, checkpoint, check_digests, is_driver=False)
+    except Exception as error:
+        if not isinstance(error, RaylmError):  # the driver does not get the traceback
+            error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
+        raise
+
+
+def _export_here(
+    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, *, is_driver: bool
+) -> "ExportResult":
+    import torch
+
+    from raylm.training.export import export_checkpoint
+
+    try:
+        # Loading a model draws random numbers, and the driver is the user's process.
+        with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
+            if run.uri and checkpoint.parent == run.checkpoints:
+                stored = join_url(config.checkpoint.mirror or "", checkpoint.name)
+                if not is_copy(checkpoint, stored):
+                    fetch_checkpoint(stored, run.checkpoints)
+            exported = export_checkpoint(config, run, checkpoint, check_digests=check_digests)
+    except Exception as error:
+        explained = explain_in_phase(error, config, phase=EXPORTING, where=f"the export on {socket.gethostname()}")
+        if explained is error:
+            raise
+        raise explained from None
+    adapter_dir = _upload(run, exported.adapter_dir)
+    return replace(exported, adapter_dir=adapter_dir, export_dir=_upload(run, exported.export_dir))
+
+
+def _upload(run: RunDir, folder: str | None) -> str | None:
+    """Copies an exported folder to the run's object storage, if it has one. Returns where users find the folder."""
+    if not (run.uri and folder):
+        return folder
+    uri = join_url(run.uri, Path(folder).name)
+    copy_results(Path(folder), uri)
+    return uri

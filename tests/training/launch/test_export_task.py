@@ -1,0 +1,187 @@
+"""The export after the workers have ended: where it runs, which checkpoint it reads, and how it fails."""
+
+import logging
+import shutil
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import raylm
+from raylm.config.train import TrainConfig
+from raylm.errors import CheckpointError, TrainingError
+from raylm.runs.attempts import Attempt
+from raylm.runs.checkpoints.layout import find_checkpoint
+from raylm.runs.checkpoints.mirror import copy_results
+from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
+from raylm.runs.run_dir import RunDir
+from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.launch import export_task
+from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
+from raylm.utils.placement import Node, Placement
+from tests.conftest import PAIRS, command_line
+from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
+from tests.waiting import wait_until
+
+ROWS = Rows()
+BEST_OF_TWO = (
+    *("training.max_steps=2", "data.eval=unused.json", "training.eval_interval_steps=1", ONE_PASS),
+    *("export.which=best", "export.dtype=fp32"),
+    *("optimizer.learning_rate=1.0", "schedule.name=constant"),  # so large that the second step raises the loss
+)
+
+
+@pytest.fixture(scope="module")
+def trained(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    run = tmp_path_factory.mktemp("trained")
+    run_in_process(make_config(tiny_model_dir, run, *BEST_OF_TWO), ROWS, evaluation=lambda: [ROWS.batch(range(8))])
+    assert find_checkpoint(run / "checkpoints", "best").name == "step-00000001"
+    return run
+
+
+@pytest.fixture
+def job(tiny_model_dir: Path, trained: Path, tmp_path: Path) -> WorkerJob:
+    """A run whose workers have ended after step 2. Step 1 is its best."""
+    run = shutil.copytree(trained, tmp_path / "run")
+    config = make_config(tiny_model_dir, run, *BEST_OF_TWO, "export.enabled=true")
+    return WorkerJob(config, RunDir(run), 2, (2,), {}, None)
+
+
+def assert_has_weights(export: Path, checkpoint: Path) -> None:
+    state = read_checkpoint(checkpoint)
+    weights = {name.removeprefix("model/"): value for name, value in state.items() if name.startswith("model/")}
+    torch.testing.assert_close(load_file(export / "model.safetensors"), weights, rtol=0, atol=0)
+
+
+def damage_digest(checkpoint: Path) -> None:
+    meta = checkpoint / "checkpoint.json"
+    meta.write_text(meta.read_text().replace('"sha256": "', '"sha256": "0'))
+
+
+@pytest.mark.parametrize(
+    ("alive", "lost", "placement", "expected"),
+    [
+        ("head first large", [], Placement(), "first"),
+        ("head other large", [], Placement(), "large"),
+        ("head first other large", ["first"], Placement(), "large"),
+        ("head other large", [], Placement(accelerator_type="L4"), "other"),
+        ("head first", ["first"], Placement(), "first"),
+        ("head", [], Placement(), "head"),
+    ],
+)
+def test_the_task_prefers_the_node_of_rank_0_and_avoids_the_head(
+    alive: str, lost: list[str], placement: Placement, expected: str
+) -> None:
+    resources: dict[str, dict[str, float]] = {
+        "head": {"memory": 99},
+        "first": {"CPU": 4, "memory": 8},
+        "other": {"CPU": 4, "memory": 8, "accelerator_type:L4": 1},
+        "large": {"CPU": 4, "memory": 64},
+    }
+    nodes = [Node(resources[name], id=name) for name in alive.split()]
+    assert choose_export_node(nodes, placement, "first", lost) == expected
+
+
+def test_the_progress_rises_to_the_end(job: WorkerJob) -> None:
+    export_trained_model(job, WorkerResult(2, None))
+    lines = JsonlTail(job.run.path / "events.jsonl", from_start=True).read()
+    percents = [line[EXPORT_PERCENT] for line in lines if EXPORT_PERCENT in line]
+    assert percents == sorted(percents)
+    assert percents[0] < 20
+    assert percents.index(100) == len(percents) - 1 > 10
+    assert not any(EXPORT_PERCENT in event for event in read_events(job.run.path))
+
+
+def test_only_a_checkpoint_that_the_workers_have_not_hashed_is_hashed(job: WorkerJob) -> None:
+    damage_digest(find_checkpoint(job.run.checkpoints, 1))
+    exported = export_trained_model(job, WorkerResult(2, None))
+    assert exported is not None
+    assert exported.step == 1
+    attempt = Attempt(number=1, first_step=2, num_steps=2, settings={}, fingerprint={})
+    resumed = replace(job, start_from=find_checkpoint(job.run.checkpoints, 2), attempts=(attempt,))
+    with pytest.raises(CheckpointError, match="SHA-256 differs"):
+        export_trained_model(resumed, WorkerResult(2, None))
+
+
+def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raylm.training.export.export_and_read_back", lambda *_, **__: torch.empty(10**15))
+        with pytest.raises(TrainingError, match=r"out of host memory while exporting.*run `raylm export`") as caught:
+            export_trained_model(job, WorkerResult(2, None))
+    assert job.run.failure.read_text() == str(caught.value)
+    last = find_checkpoint(job.run.checkpoints, 2)
+    run_in_process(job.config, ROWS, start_from=last, start=2, evaluation=lambda: [ROWS.batch(range(8))])
+    assert_has_weights(job.run.export, find_checkpoint(job.run.checkpoints, 1))
+
+
+def test_a_node_without_the_checkpoint_gets_it_from_object_storage(
+    job: WorkerJob, trained: Path, bucket: Any, tmp_path: Path
+) -> None:
+    mirror = "s3://data/run/checkpoints"
+    copy_results(job.run.checkpoints, mirror)
+    shutil.rmtree(job.run.checkpoints / "step-00000001")
+    config = job.config.model_copy(update={"checkpoint": job.config.checkpoint.model_copy(update={"mirror": mirror})})
+    stored = replace(job, config=config, run=replace(job.run, uri="s3://data/run"))
+    exported = export_trained_model(stored, WorkerResult(2, None))
+    assert exported is not None
+    assert (exported.step, exported.export_dir) == (1, "s3://data/run/export")
+    bucket.download_file("run/export/model.safetensors", str(tmp_path / "model.safetensors"))
+    assert_has_weights(tmp_path, trained / "checkpoints/step-00000001")
+
+
+def find_processes(title: str) -> list[psutil.Process]:
+    return [process for process in psutil.Process().children(recursive=True) if title in command_line(process)]
+
+
+def test_a_task_exports_after_the_workers_have_released_their_resources(
+    ray_cluster: Any,
+    tiny_model_dir: Path,
+    write_dataset: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The local Ray stands in for a cluster. A worker's CPUs are in the same placement group as its GPU."""
+    run = RunDir(tmp_path / "run")
+
+    def check_release(config: TrainConfig, *arguments: Any, **options: Any) -> Any:
+        def is_released() -> bool:
+            group = ray_cluster.util.placement_group_table()[run.placement_group.read_text()]
+            return group["state"] == "REMOVED" and not find_processes("RayTrainWorker")
+
+        wait_until(is_released, "the workers have ended", timeout_s=20)
+        assert not run.export.exists()
+        assert options["node_id"] == ray_cluster.get_runtime_context().get_node_id()
+        return run_export(config, *arguments, **options)
+
+    monkeypatch.setattr(export_task, "run_export", check_release)
+    monkeypatch.setattr(export_task, "is_on_cluster", lambda: True)
+    settings = [f"data.train={write_dataset(PAIRS)}", "training.max_steps=1", "metrics.report_to=[]"]
+    with caplog.at_level(logging.INFO, "raylm"):
+        result = raylm.train(make_config(tiny_model_dir, run.path, *settings, "export.enabled=true"))
+    assert (result.export_dir, result.exported_step) == (str(run.export), 1)
+    assert_has_weights(run.export, find_checkpoint(run.checkpoints, 1))
+    [record] = [record for record in caplog.records if "of the training's change" in record.message]
+    assert record.name == "raylm.runs.worker_log", "it came from another process"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_cluster")
+def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    checkpoint = find_checkpoint(job.run.checkpoints, 1)
+    damage_digest(checkpoint)
+    monkeypatch.setattr(export_task, "is_on_cluster", lambda: True)
+
+    def kill_task() -> None:
+        wait_until(lambda: find_processes("ray::_export_in_task"), "the task runs")[0].kill()
+
+    threading.Thread(target=kill_task, daemon=True).start()
+    with pytest.raises(CheckpointError, match="SHA-256 differs") as caught:
+        run_export(job.config, job.run, checkpoint)
+    assert type(caught.value) is CheckpointError
+    assert "The export was lost and starts again" in read_events(job.run.path)[-1]["warning"]
