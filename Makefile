@@ -6,7 +6,9 @@ PYTHON ?= $(shell for python in python3.11 python3.12 python3.13 python3; do \
 	$$python -c '$(IS_SUPPORTED)' >/dev/null 2>&1 && echo $$python && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
-DEVICE := $(if $(shell command -v nvidia-smi),gpu,cpu)
+# The GPU packages have CUDA 13, which needs driver 580 and compute capability 7.5.
+DEVICE := $(shell nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader 2>/dev/null | \
+	awk -F, 'NR == 1 { works = $$1 + 0 >= 580 && $$2 + 0 >= 7.5 } END { print works ? "gpu" : "cpu" }')
 LOCK := requirements/$(DEVICE).lock
 DOWNLOAD := $(if $(filter gpu,$(DEVICE)),4.5,1.4) GB
 UV := uv==0.13.9
@@ -40,10 +42,8 @@ $(STAMP): $(LOCK) pyproject.toml
 	@[ "$$(uname -sm)" = "Linux x86_64" ] || { echo "The lock files are for Linux on x86-64, but this machine is" \
 		"$$(uname -sm). See docs/installation.md."; exit 1; }
 	@[ -x $(BIN)/pip ] || $(call require_python,setup)
-	@if [ $(DEVICE) = gpu ] && command -v nvidia-smi >/dev/null; then \
-		driver=$$(nvidia-smi --query-gpu=driver_version --format=csv,noheader | head -n 1); \
-		[ "$${driver%%.*}" -ge 580 ] || { echo "CUDA 13 needs an NVIDIA driver from version 580 on. This machine has" \
-			"$$driver. Update it, or install the packages for CPUs: make setup DEVICE=cpu"; exit 1; }; fi
+	@[ $(DEVICE) = gpu ] || ! command -v nvidia-smi >/dev/null || echo "Installing the CPU packages. To use a GPU, you" \
+		"need a T4 or newer, and NVIDIA driver 580 or later (see nvidia-smi)."
 	@echo "Installing PyTorch (step 1 of 3). All steps together download about $(DOWNLOAD)."
 	@[ -x $(BIN)/pip ] || $(PYTHON) -m venv $(VENV)
 	@for torch in $$(grep '^torch==.*+cpu' $(LOCK)); do \

@@ -198,7 +198,8 @@ def inspect_gpus() -> Report:
     try:
         import torch
 
-        return {"gpus": names, "cuda": torch.version.cuda, "cuda_works": torch.cuda.is_available()}
+        works = torch.cuda.is_available() and torch.cuda.get_device_capability() >= (7, 5)  # the oldest for CUDA 13
+        return {"gpus": names, "cuda": torch.version.cuda, "cuda_works": works}
     except ImportError:
         return {"gpus": names, "cuda": None, "cuda_works": False}
 
@@ -339,7 +340,7 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
         remedy = "Use one image for all nodes, or install requirements/*.lock on each."
         yield True, f"{name} has other versions: {join_names(different)}. {remedy}"
     if node["Resources"].get("GPU") and not report["cuda_works"]:
-        remedy = "Install requirements/gpu.lock and a driver that supports this version of CUDA."
+        remedy = "Install requirements/gpu.lock and a driver for its CUDA, on a T4 or a newer GPU."
         yield True, f"{name}: PyTorch (CUDA: {report['cuda']}) cannot use the GPUs {report['gpus']}. {remedy}"
     if report["shm"] < node["Resources"].get("object_store_memory", 0):
         is_serious = node["Resources"].get("GPU", 0) > 1 and report["shm"] < GIB

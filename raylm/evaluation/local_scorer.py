@@ -40,9 +40,11 @@ class LocalScorer(LoglikelihoodScorer):
         """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
         import torch
 
+        from raylm.utils.device import has_usable_gpu
+
         super().__init__(config, files)
         self._needs_gpu = needs_gpu
-        self._device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self._device = torch.device("cuda" if has_usable_gpu() else "cpu")
         self._module: LossModule | None = None
         self._run: Callable[[PackedBatch], Any] | None = None
 

@@ -68,7 +68,7 @@ from raylm.models.folder import (
 from raylm.models.template_defaults import read_default_system
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
 from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
-from raylm.utils.cluster import connect_to_ray, is_local, uses_local_ray
+from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -324,9 +324,7 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:
     """Returns whether local models run on this machine, and it has no GPU."""
-    import torch
-
-    return (is_local(config.cluster_address) or uses_local_ray()) and not torch.cuda.is_available()
+    return (is_local(config.cluster_address) or uses_local_ray()) and not count_usable_gpus()
 
 
 def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job) -> ResultLog:

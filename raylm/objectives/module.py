@@ -43,6 +43,8 @@ Compute = Callable[["PreTrainedModel", Tensor, PackedBatch], Tensor]
 
 PROBE_LENGTHS = (5, 30, 17)
 """Lengths of the test sequences: longer than the attention windows of tiny test models, shorter than their context."""
+MIXER_PROBE_LENGTH = 80
+"""Longer than the 64-token chunks between which linear-attention kernels carry their state."""
 PROBE_TOLERANCE = {"fp32": 1e-3, "bf16": 1e-1, "fp16": 3e-2}
 """Maximum difference, as a fraction of the largest value. Rounding errors grow with the number of layers: for a random
 model with 28 layers, two implementations in bf16 differ by 3e-2. If attention ignores a window or a boundary, the
@@ -162,13 +164,13 @@ class LossModule(nn.Module):
         ids = batch.input_ids
         lengths = batch.seq_lengths
         self._seq_lengths = lengths  # for the noise of NEFTune
-        attention = get_attention(model)
-        if self._mixers:  # so the checks compare their kernels with reference code, and fall back to it
-            set_boundaries(self._mixers, lengths, ids.device, allows_kernels=attention not in ("eager", SEGMENTS))
+        if self._mixers:  # without kernels in the plain implementations, which the checks compare with and fall back to
+            allows_kernels = get_attention(model) not in ("eager", SEGMENTS)
+            set_boundaries(self._mixers, lengths, ids.device, allows_kernels=allows_kernels)
         if self._expert_choices:
             self._expert_choices.set_tokens(ids, batch.position_ids)
         arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
-        arguments |= build_packed_arguments(lengths, attention, ids.device, continues, batch.group)
+        arguments |= build_packed_arguments(lengths, get_attention(model), ids.device, continues, batch.group)
         output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
         scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
@@ -238,14 +240,16 @@ def verify_model_outputs(
     Raises ModelError if the outputs or the logits differ.
     """
     model = unwrap_model(module.model)
-    unknown = [type(mixer).__name__ for mixer in find_mixers(model.get_decoder()) if not supports_packing(mixer)]
+    mixers = find_mixers(model.get_decoder())
+    unknown = [type(mixer).__name__ for mixer in mixers if not supports_packing(mixer)]
     if packing and unknown:  # the comparison below can miss a leak through a recurrent state in bf16
         raise ModelError(name, f"has layers ({unknown[0]}) that can't keep packed sequences apart.", remedy)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
     text_config = model.config.get_text_config()
     attention = get_attention(model)
-    sequences = [rng.integers(0, text_config.vocab_size, length).astype(np.int32) for length in PROBE_LENGTHS]
+    lengths = (*PROBE_LENGTHS, MIXER_PROBE_LENGTH) if mixers else PROBE_LENGTHS
+    sequences = [rng.integers(0, text_config.vocab_size, length).astype(np.int32) for length in lengths]
     batches = [sequences] if packing else [[ids] for ids in sequences]
     was_training = module.training
     module.eval()

@@ -20,7 +20,12 @@ from vllm.platforms import current_platform
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.models.export.shards import convert_to_stored_tensors, iterate_merged_tensors, iterate_unique_tensors
+from raylm.models.export.shards import (
+    choose_device_for,
+    convert_to_stored_tensors,
+    iterate_merged_tensors,
+    iterate_unique_tensors,
+)
 from raylm.models.load import load_for_sharding
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
@@ -161,7 +166,10 @@ class MergedWeights:
         else:
             tensors = iterate_unique_tensors(unwrap_model(self._model))
             weights = ((name, state.get(f"model/{name}", tensor)) for name, tensor in tensors)
-        placed = ((name, weight if weight.dtype == dtype else weight.to(device)) for name, weight in weights)
+        placed = (
+            (name, weight if weight.dtype == dtype or weight.is_cuda else weight.to(choose_device_for(weight, device)))
+            for name, weight in weights
+        )
         yield from convert_to_stored_tensors(self._model, placed, dtype)
         layout = get_file_layout(unwrap_model(self._model))
         stored = read_headers(layout.files)

@@ -348,7 +348,7 @@ def uses_local_ray() -> bool:
 
 
 def count_usable_gpus() -> int:
-    """Returns the number of local GPUs that PyTorch can use. Ray would also count those with too old a driver.
+    """Returns the number of local GPUs that PyTorch can use. Ray would also count old GPUs and old drivers.
 
     Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while a server runs.
     """
@@ -356,7 +356,9 @@ def count_usable_gpus() -> int:
         return 0
     import torch
 
-    return torch.cuda.device_count() if torch.cuda.is_available() else 0
+    from raylm.utils.device import has_usable_gpu
+
+    return torch.cuda.device_count() if has_usable_gpu() else 0
 
 
 def is_on_cluster() -> bool:

@@ -11,8 +11,15 @@ import torch
 from raylm.errors import ClusterError, ConfigError
 from raylm.utils.dtypes import DTYPES, has_native_bf16
 
+_MIN_CAPABILITY = (7, 5)
+"""The oldest GPUs that CUDA 13 supports."""
 _PEAK_S = 0.2
 """Minimum time for measuring each matrix size."""
+
+
+def has_usable_gpu() -> bool:
+    """Returns whether PyTorch can compute on a GPU. It calls some GPUs available for which it has no kernels."""
+    return torch.cuda.is_available() and torch.cuda.get_device_capability() >= _MIN_CAPABILITY
 
 
 def check_gpu(where: str, alternative: str = "") -> None:
@@ -20,10 +27,12 @@ def check_gpu(where: str, alternative: str = "") -> None:
 
     alternative: a sentence that says how to run without a GPU.
     """
-    if torch.cuda.is_available():
+    if has_usable_gpu():
         return
     problem = f"PyTorch {torch.__version__} cannot use the GPU of this worker."
-    if torch.version.cuda:
+    if torch.cuda.is_available():
+        remedy = "It needs compute capability 7.5 or higher: a T4, an RTX 20 series card, or anything newer."
+    elif torch.version.cuda:
         remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: from version 580 on for CUDA 13."
     else:
         remedy = "It is the build for CPUs: run `make setup` on a machine with a GPU, on all nodes."
@@ -127,6 +136,15 @@ def copy_to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     if device.type == "cuda":
         tensor = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
     return tensor.to(device, non_blocking=True)
+
+
+def choose_device_with_room(device: torch.device, num_bytes: int) -> torch.device:
+    """Returns the device, or the CPU if it's a GPU with less than `num_bytes` of free memory."""
+    if device.type != "cuda":
+        return device
+    free_bytes, _ = torch.cuda.mem_get_info(device)
+    cached_bytes = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+    return device if num_bytes <= free_bytes + cached_bytes else torch.device("cpu")
 
 
 def _synchronize(device: torch.device) -> None:

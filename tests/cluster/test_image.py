@@ -121,3 +121,21 @@ def test_the_image_has_all_files_that_the_installation_needs(app: Path, device: 
     assert done.returncode == 0, done.stderr
     assert f"-v '^deepspeed==' requirements/{device}.lock" in done.stdout
     assert "dev.lock" not in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("output", "device"),
+    [
+        ("580.65.06, 7.5", "gpu"),
+        ("590.10, 12.0\\n590.10, 12.0", "gpu"),
+        ("575.57.08, 9.0", "cpu"),
+        ("580.65.06, 7.0", "cpu"),
+        ("Failed to initialize NVML: Driver/library version mismatch", "cpu"),
+    ],
+)
+def test_setup_installs_the_gpu_packages_only_if_they_can_run(app: Path, output: str, device: str) -> None:
+    (app / "nvidia-smi").write_text(f"#!/bin/sh\nprintf '{output}\\n'\n")
+    (app / "nvidia-smi").chmod(0o755)
+    environment = {"PATH": f"{app}{os.pathsep}{os.environ['PATH']}"}
+    done = subprocess.run(["make", "-n", "setup"], cwd=app, env=environment, capture_output=True, text=True, check=True)
+    assert set(re.findall(r"requirements/(\w+)\.lock", done.stdout)) == {device}

@@ -34,7 +34,7 @@ def test_vllm_accepts_each_engine_and_selects_nothing_that_needs_nvcc(gpu: str, 
         assert own["CUDA graphs"] == "FULL_AND_PIECEWISE"
     assert len(choices) == 7
     for engine, found in choices.items():
-        max_model_len = 2048 if "rollouts" in engine else -1
+        max_model_len = 1024 if "rollouts" in engine else -1  # data.max_seq_len
         graphs = "PIECEWISE" if "Qwen" in engine else "FULL_AND_PIECEWISE"
         assert found == {"needs nvcc": [], "max_model_len": max_model_len, "CUDA graphs": graphs}, engine
 
@@ -54,11 +54,15 @@ def test_qwen_3_5_runs_on_a_cpu_although_its_kernels_are_installed(published: Pu
         assert model(torch.arange(3, 90)[None]).logits.isfinite().all()
 
 
-def test_a_gpu_whose_driver_is_too_old_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_driver_or_gpu_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """PyTorch counts GPUs with NVML, which works with any driver."""
     assert torch.version.cuda
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert count_usable_gpus() == 0
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (7, 0))
+    assert count_usable_gpus() == 0
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (7, 5))
     assert count_usable_gpus() == 1
+    assert torch._C._cuda_getArchFlags().split()[0] == "sm_75"

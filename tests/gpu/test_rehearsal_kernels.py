@@ -163,6 +163,8 @@ def merge_on_gpu(rank: int, world_size: int, model: Path, settings: list[str]) -
         found = dict(iterate_merged_tensors(module.model, GPU))
         on_gpu = {name for name, tensor in found.items() if tensor.is_cuda}
         torch.testing.assert_close({name: tensor.cpu() for name, tensor in found.items()}, expected)
+        with mock.patch.object(torch.cuda, "mem_get_info", return_value=(100, 2**30)):
+            torch.testing.assert_close(dict(iterate_merged_tensors(module.model, GPU)), expected)  # all on the CPU
     assert any("q_proj" in name for name in on_gpu)
     assert not any("norm" in name for name in on_gpu)
     torch.testing.assert_close(module.state_dict(), before, rtol=0, atol=0)

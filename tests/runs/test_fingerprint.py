@@ -130,7 +130,7 @@ ROWS = [
     Row("judge", "new", "newer.jsonl", "newer.jsonl"),
 ]
 WITHOUT_ROW = {
-    "is written": "run.dir run.storage_path checkpoint.mirror data.cache record output metrics.mlflow.tracking_uri",
+    "is written": "run.dir run.storage_path checkpoint.mirror data.cache output metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
     "metrics.report_to",
     "belongs to another setting": "model.revision objective.teacher_revision",
@@ -138,6 +138,7 @@ WITHOUT_ROW = {
     "is read at every start, and no result is reused": "evaluation.tasks evaluation.task_data",
     "is read by the proxy, which has no version": "tls_cert_file tls_key_file",
     "is a server, see tests/evaluation/test_judge.py": "url",
+    "belongs to a server, whose finished results are never reused": "tokenizer",
     "has the settings of a single model": "models",
 }
 """Reason -> settings that look as if they named content, and need no row."""

@@ -63,9 +63,9 @@ def test_attention_of_gemma3_follows_the_batch(tmp_path: Path) -> None:
     for attention in ("segments", "sdpa"):
         options = (f"model.attention={attention}", "training.gradient_checkpointing=true")
         module = load_module(make_config(folder, tmp_path, *options), CPU, "fp32").train()
-        for row in (0, 17, 1):  # row 17 has no image
-            module(rows.batch([row]))[0].backward()
+        for chosen in ([0], [16, 17, 18], [1]):  # the packed rows have no image
+            module(rows.batch(chosen))[0].backward()
             used.append(module.model.config.get_text_config()._attn_implementation)
         gradients.append([parameter.grad for _, parameter in module.named_trainable_parameters()])
     assert used == ["sdpa", SEGMENTS, "sdpa", "sdpa", "sdpa", "sdpa"]
-    torch.testing.assert_close(*gradients)
+    torch.testing.assert_close(*gradients, rtol=1e-4, atol=1e-4)

@@ -202,15 +202,9 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     if boundaries is None:
         return scan(*args, **kwargs)
     if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
-        return getattr(operations, recurrence.kernel)(
-            *args,
-            g=kwargs["g"],
-            beta=kwargs["beta"],
-            use_qk_l2norm_in_kernel=kwargs["use_qk_l2norm_in_kernel"],
-            cu_seqlens=boundaries.cu_seqlens,
-            cu_seqlens_cpu=boundaries.cu_seqlens_cpu,
-        )
-    arguments: dict[int | str, Any] = {**dict(enumerate(args)), **kwargs}
+        return _call_kernel(getattr(operations, recurrence.kernel), boundaries, *args, **kwargs)
+    arguments: dict[int | str, Any] = dict(enumerate(args))
+    arguments.update(kwargs.items())
     parts = {key: arguments[key].split(boundaries.lengths, recurrence.dim) for key in recurrence.inputs}
     results = []
     for index in range(len(boundaries.lengths)):
@@ -220,6 +214,22 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     if isinstance(results[0], tuple):  # the output, and a final state that only generation needs
         return torch.cat([output for output, _ in results], recurrence.dim), None
     return torch.cat(results, recurrence.dim)
+
+
+def _call_kernel(kernel: Callable[..., Any], boundaries: _Boundaries, *inputs: Tensor, **options: Any) -> Any:
+    """Calls a delta rule of flash-linear-attention with the arguments of transformers' function."""
+    try:
+        return kernel(
+            *inputs,
+            g=options["g"],
+            beta=options["beta"],
+            use_qk_l2norm_in_kernel=options["use_qk_l2norm_in_kernel"],
+            cu_seqlens=boundaries.cu_seqlens,
+            cu_seqlens_cpu=boundaries.cu_seqlens_cpu,
+        )
+    except Exception as error:  # keeps its type: gradient checkpointing and the out-of-memory advice depend on it
+        error.add_note("flash-linear-attention's kernel failed. With model.attention=segments, raylm doesn't use it.")
+        raise
 
 
 def _fits_kernel(query: Tensor) -> bool:

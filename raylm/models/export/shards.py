@@ -16,6 +16,7 @@ from raylm.models.export.mtp import remove_mtp_layers
 from raylm.models.folder import hide_progress_bars
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.weight_files import get_file_layout, get_fp32_names
+from raylm.utils.device import choose_device_with_room
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 MIN_SHARD_BYTES = 50 * 2**20
 MAX_SHARD_BYTES = 5 * 2**30
+_MERGE_BYTES_PER_VALUE = 16
+"""Three fp32 copies during a merge, and two in 16 bits."""
 NUM_SHARDS = 20
 """Number of files of a model, if their size is within the limits."""
 
@@ -170,9 +173,18 @@ def iterate_merged_tensors(peft_model: "PeftModel", device: torch.device | None 
         if re.search(r"\.(lora_|trainable_tokens_|original_module\.)", name):
             continue
         if id(tensor) in layers:
-            yield peft_infix.sub("", name), _merge(tensor, layers[id(tensor)], device or tensor.device)
+            yield (
+                peft_infix.sub("", name),
+                _merge(tensor, layers[id(tensor)], choose_device_for(tensor, device or tensor.device)),
+            )
         else:
             yield peft_infix.sub("", name), tensor
+
+
+def choose_device_for(weight: Tensor, device: torch.device) -> torch.device:
+    """Returns the device if it has room to merge or cast a weight, or else the CPU. An engine leaves little memory
+    free: enough for a block's matrices, but not always for the embedding."""
+    return choose_device_with_room(device, _MERGE_BYTES_PER_VALUE * weight.numel())
 
 
 @torch.no_grad()

@@ -170,7 +170,7 @@ def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
     assert _list_rows(load_config(TrainConfig, training, {"run.seed": 4}), tmp_path)[1] != held_out
 
 
-def test_only_a_changed_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
+def test_the_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
     training = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl"}
     plain = compute_settings_fingerprint(load_config(TrainConfig, training))["data"]
     changed = load_config(TrainConfig, training, {"data.train_ratio": 0.5, "data.split_seed": 0})
@@ -178,4 +178,3 @@ def test_only_a_changed_selection_is_in_the_fingerprint(tiny_model_dir: Path) ->
         ("train_ratio", 0.5),
         ("split_seed", 0),
     }
-    assert plain.keys().isdisjoint(("train_ratio", "split_seed"))

@@ -10,7 +10,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.data.formats.content import PromptUse
 from raylm.data.formats.parse import parse_row
-from raylm.errors import DataError, ModelError
+from raylm.errors import ConfigError, DataError
 from raylm.evaluation.run import run_evaluation
 from raylm.inference.generate import run_generation
 from raylm.rollouts.rewards import check_rewards, find_prompt_use
@@ -191,19 +191,19 @@ def test_the_prompt_of_a_pair_can_be_its_first_user_turn(has_system: str) -> Non
 
 @pytest.mark.parametrize("command", ["generate", "evaluate"])
 def test_commands_that_generate_warn_about_unused_content(
-    command: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    command: str, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The warning precedes the search for the model."""
+    """The warning precedes the check of the lengths, which ends each command here."""
     (tmp_path / "content_rewards.py").write_text(CODE)
 
     def warnings_for(row: Row) -> str:
         caplog.clear()
-        settings = {"model": str(tmp_path / "missing"), "data": str(write(tmp_path / "a.jsonl", [row]))}
+        settings = {"model": str(tiny_model_dir), "data": str(write(tmp_path / "a.jsonl", [row])), "max_tokens": 999}
         if command == "generate":
-            with pytest.raises(ModelError):
+            with pytest.raises(ConfigError, match="leaves no space"):
                 run_generation(GenerateConfig.model_validate({**settings, "output": str(tmp_path / "b.jsonl")}))
         else:
-            with pytest.raises(ModelError):
+            with pytest.raises(ConfigError, match="leaves no space"):
                 run_evaluation(
                     EvaluateConfig.model_validate({**settings, "rewards": f"{tmp_path}/content_rewards.py:every"})
                 )

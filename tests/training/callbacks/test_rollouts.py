@@ -219,13 +219,10 @@ def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
     alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, shares_prompts: bool
 ) -> None:
     class Sizes(Callback):
-        def start(self, run: Run) -> None:
-            run.strategy.module.shares_prompts &= shares_prompts  # as the gradient check does
-
         def after_step(self, run: Run, result: StepResult) -> None:
             run.log({"my/tokens": max(batch.num_tokens for batch in run.micro_batches)})
 
-    settings = [*OBJECTIVES["kl"], "data.max_seq_len=20"]
+    settings = [*OBJECTIVES["kl"], "data.max_seq_len=20", f"model.attention={'segments' if shares_prompts else 'sdpa'}"]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
     sizes = [line["my/tokens"] for line in read_metrics(tmp_path) if "my/tokens" in line]
     assert (max(sizes) > 20) == shares_prompts

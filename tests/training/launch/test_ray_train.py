@@ -75,7 +75,7 @@ def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
     settings = [f"model.path={tiny_model_dir}", f"data.train={write_dataset(PAIRS)}", f"run.dir={tmp_path / 'run'}"]
     with head_node(num_cpus=2, num_gpus=1) as head:
         environment = head.environment | {"RAY_ADDRESS": head.address}
-        command = [str(BIN / "raylm"), "train", *settings, "data.max_seq_len=128"]
+        command = [str(BIN / "raylm"), "train", str(Path(__file__).parents[3] / "examples/tiny.yaml"), *settings]
         done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode != 0
     assert "cannot use the GPU of this worker" in done.stderr.splitlines()[-1], done.stderr[-3000:]
