@@ -192,7 +192,9 @@ def load_for_sharding(
     experts_folder: folder for temporary files with the fused experts, which then need no memory. Default: they are in
         memory.
     """
-    options = {"dtype": read_stored_dtype(config), "device_map": None}
+    quantization_config = getattr(load_model_config(config), "quantization_config", None) or {}
+    is_bitsandbytes = get_quantization_method(quantization_config) == "bitsandbytes"  # would go to a GPU by default
+    options = {"dtype": read_stored_dtype(config), "device_map": {"": "cpu"} if is_bitsandbytes else None}
     with _JoinedExperts(rows, experts_folder):
         return load_model(config, device, precision=precision, scores=scores, **options)
 

@@ -224,21 +224,25 @@ def _export_model(
     if is_quantized:
         adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
         return ExportResult(meta.step, None, str(run.adapter), None, adapter_probe.kept_ratio)
-    try:
-        if config.method.adapter:
+    adapter_error = None
+    if config.method.adapter:
+        try:
             adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
             trained = replace(trained, probe=replace(probe, rounding=adapter_probe.rounding))
-    finally:  # the merged model is written even if the adapter cannot be written
-        written = export_and_read_back(
-            trained,
-            tokenizer,
-            run.export,
-            dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
-            may_widen=config.export.dtype == "auto",
-            setting="export.dtype=",
-            end_tokens=end_tokens,
-        )
-        write_atomically(run.exported_step, str(meta.step))
+        except Exception as error:  # the merged model is still written, but not after ctrl-c
+            adapter_error = error
+    written = export_and_read_back(
+        trained,
+        tokenizer,
+        run.export,
+        dtype=resolve_export_dtype(config.export.dtype, config.model, scores=config.objective.spec.scores),
+        may_widen=config.export.dtype == "auto",
+        setting="export.dtype=",
+        end_tokens=end_tokens,
+    )
+    write_atomically(run.exported_step, str(meta.step))
+    if adapter_error:
+        raise adapter_error
     write_model_card(config, run, run.export, meta)
     adapter_dir = str(run.adapter) if config.method.adapter else None
     return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_ratio)

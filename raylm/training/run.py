@@ -119,10 +119,11 @@ def run_training(
     with start_run(resolved) as started:
         run = started.job.run
         events = EventsWriter(run.path)
-        with stop_on_signals(run.path), send_metrics(resolved.config, run.path):
+        with send_metrics(resolved.config, run.path):
             job = replace(started.job, callbacks=pickled)
-            result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
-            exported = export_trained_model(job, result)
+            with stop_on_signals(run.path):
+                result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)
+            exported = export_trained_model(job, result)  # a signal ends it at once: the checkpoint is complete
             events.write("sending metrics to trackers")
         export_dir = exported.export_dir if exported else None
         adapter_dir = exported.adapter_dir if exported else None

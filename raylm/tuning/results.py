@@ -146,7 +146,7 @@ def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -
         return _BestFiles(str(path))
     if not trial_configs.config.export_best:
         return _BestFiles(str(path), checkpoint)
-    has_model = _export_best(link.resolve())
+    has_model = _export_best(trial_configs.trial_dir(trial.number))
     return _BestFiles(str(path), checkpoint, str(run.export) if has_model else None)
 
 

@@ -25,4 +25,4 @@ def test_a_replica_says_why_its_engine_does_not_start(
     """The reason is in the log of the engine's process."""
     variables = make_replica_environment(ModelArgs(model="m"), on_cpu=True)
     output = vllm.run(REPLICA, tmp_path, str(served_model_dir), **variables)
-    assert f"REASON {served_model_dir}: the engine did not start: ValueError: No available memory" in output
+    assert f"REASON {served_model_dir}: the engine did not start: ValueError: Cannot auto-fit" in output

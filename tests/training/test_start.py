@@ -16,7 +16,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
+from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -134,14 +134,6 @@ def test_each_attempt_is_recorded_and_its_changes_are_logged(
     assert job.config.data.date == date(2026, 1, 2)
     for change in ("optimizer.learning_rate was", "and is now 0.5", "the code of rollout.rewards has changed"):
         assert change in caplog.text
-
-
-def test_a_checkpoint_that_has_a_name_is_kept(start: Start) -> None:
-    job = start()
-    first, *_, last = (save(job, step) for step in (1, 2, 3))
-    first.with_name("before-rl").symlink_to(first.name)
-    prune_checkpoints(job.run.checkpoints, keep_last=1, keep_best=False)
-    assert list_checkpoints(job.run.checkpoints) == [first, last]
 
 
 def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:

@@ -5,6 +5,7 @@ without GPUs exports instead. It prefers rank 0's node, which already has the ba
 """
 
 import socket
+import threading
 import traceback
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext
@@ -13,14 +14,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, RaylmError
-from raylm.runs.checkpoints.layout import parse_checkpoint_step
+from raylm.errors import ClusterError, ModelError, RaylmError
+from raylm.runs.checkpoints.layout import CONTENT, parse_checkpoint_step
 from raylm.runs.checkpoints.mirror import copy_results, fetch_checkpoint, is_copy
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
+from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -33,6 +35,9 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from raylm.training.export import ExportResult
+
+_LOCAL_EXPORT = threading.Lock()
+"""transformers patches global state while it loads a model, and runs in several threads can end together."""
 
 
 def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult | None":
@@ -47,6 +52,9 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 
     EventsWriter(job.run.path).write(EXPORTING)
     try:
+        if job.run.uri:  # `raylm export` needs the settings and attempts if this export fails
+            copy_results(job.run.path, job.run.uri, pattern="*")
+        _check_base_is_unchanged(job)
         checkpoint = select_checkpoint(job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         # The workers have hashed the checkpoint that they started from, and all that they wrote.
@@ -69,7 +77,8 @@ def run_export(
     If the run is in object storage, uploads the files and returns their URIs.
     """
     if not is_on_cluster():
-        return _export_here(config, run, checkpoint, check_digests, is_driver=True)
+        with _LOCAL_EXPORT:
+            return _export_here(config, run, checkpoint, check_digests, is_driver=True)
     exported = _export_on_cluster(config, run, checkpoint, check_digests, node_id)
     if not run.uri:
         folder = run.export if exported.export_dir else run.adapter
@@ -90,6 +99,14 @@ def choose_export_node(
         return node in worker_nodes, node.id not in lost, node.id == preferred, node.resources.get("memory", 0)
 
     return max(nodes, key=rate).id
+
+
+def _check_base_is_unchanged(job: WorkerJob) -> None:
+    """Raises ModelError if the base model was replaced during training. Its frozen weights go into the export."""
+    current = compute_settings_fingerprint(job.config)[CONTENT]
+    if job.fingerprint.get(CONTENT, current) != current:
+        remedy = "The checkpoint is complete: restore the earlier files, then run `raylm export`."
+        raise ModelError(job.config.model.path, "has changed since training started.", remedy)
 
 
 def _export_on_cluster(
@@ -119,7 +136,8 @@ def _export_on_cluster(
             lost.append(node)
             if len(lost) > config.cluster.max_failures:
                 problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}"
-                remedy = "The checkpoint is complete: export it with training.resume=auto or `raylm export`."
+                where = f"a local copy of {run.uri}" if run.uri else run.path
+                remedy = f"The checkpoint is complete: run `raylm export` on {where}."
                 raise ClusterError("the export", problem, remedy) from None
             EventsWriter(run.path).write_message(
                 warning=f"The export was lost and starts again: {describe_loss(error)}"

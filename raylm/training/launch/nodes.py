@@ -165,7 +165,9 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
     rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
     recorded_rollouts = config.rollout.replay if config.rollout else None
     models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
-    names = [*models, config.training.resume, recorded_rollouts, *sources, *map(str, list_code_files(config))]
+    code = map(str, list_code_files(config))
+    template = config.data.template if os.path.isfile(config.data.template) else None  # for the export
+    names = [*models, config.training.resume, recorded_rollouts, *sources, *code, template]
     paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
     return [path for path in paths if os.path.exists(path)]  # others are URLs, hub ids or patterns
 

@@ -2,6 +2,7 @@
 
 import logging
 import shutil
+import signal
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -10,21 +11,23 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 import raylm
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, TrainingError
+from raylm.errors import CheckpointError, ModelError, TrainingError
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
 from raylm.runs.run_dir import RunDir
+from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
 from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
 from raylm.utils.placement import Node, Placement
 from tests.conftest import PAIRS, command_line
+from tests.tiny import build_tiny_model
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
 from tests.waiting import wait_until
 
@@ -185,3 +188,28 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
         run_export(job.config, job.run, checkpoint)
     assert type(caught.value) is CheckpointError
     assert "The export was lost and starts again" in read_events(job.run.path)[-1]["warning"]
+
+
+def make_lora_job(tmp_path: Path) -> WorkerJob:
+    """Returns a LoRA run on its own base, whose workers have ended."""
+    settings = (build_tiny_model(tmp_path / "base"), tmp_path / "run", "training.method=lora", "training.max_steps=1")
+    run_in_process(make_config(*settings, ONE_PASS), ROWS)
+    config = make_config(*settings, ONE_PASS, "export.enabled=true")
+    return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), compute_settings_fingerprint(config), None)
+
+
+def test_a_base_that_was_replaced_during_training_is_not_merged(tmp_path: Path) -> None:
+    job = make_lora_job(tmp_path)
+    weights = tmp_path / "base" / "model.safetensors"
+    save_file({name: 2 * weight for name, weight in load_file(weights).items()}, weights)
+    with pytest.raises(ModelError, match="has changed since training started"):
+        export_trained_model(job, WorkerResult(1, None))
+    assert not job.run.export.exists()
+
+
+def test_ctrl_c_during_the_adapter_skips_the_merged_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = make_lora_job(tmp_path)
+    monkeypatch.setattr("raylm.training.export.export_adapter", lambda *_: signal.raise_signal(signal.SIGINT))
+    with pytest.raises(KeyboardInterrupt):
+        export_trained_model(job, WorkerResult(1, None))
+    assert not job.run.export.exists()

@@ -201,6 +201,7 @@ def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_p
     data = {"data.train": ["hf://some/data", large], "data.eval": small, "data.piece_bytes": 1000}
     settings = {"model.path": model, **data, "training.callbacks": [f"{callback}:Mine"]}
     assert list_worker_inputs(load_config(TrainConfig, settings)) == [model, large, callback]
+    assert list_worker_inputs(load_config(TrainConfig, settings, {"data.template": small}))[-1] == small
     together = {"data.train": [small, callback], "data.eval": [], "data.piece_bytes": 999}
     assert small in list_worker_inputs(load_config(TrainConfig, settings, together))
     hosts = {ray_cluster.get_runtime_context().get_node_id(): "h1"}
