@@ -197,7 +197,10 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
 
     installed: transformers' function, which calls a package's kernel if it's there.
     """
-    scan = installed if args[0].is_cuda and not recurrence.kernel else inspect.unwrap(installed)
+    scan = installed if args[0].is_cuda else inspect.unwrap(installed)
+    if recurrence.kernel:
+        # The reference computes in fp32. Autocast would round its state, and it could no longer check the kernel.
+        scan = torch.autocast("cuda" if args[0].is_cuda else "cpu", enabled=False)(inspect.unwrap(installed))
     boundaries = _boundaries.get()
     if boundaries is None:
         return scan(*args, **kwargs)

@@ -41,6 +41,15 @@ def test_packed_sequences_equal_single_ones(family: str) -> None:
     torch.testing.assert_close(module(BATCH)[0], _eager_losses(plain).sum(), rtol=1e-5, atol=0)
 
 
+@pytest.mark.parametrize("family", ["qwen3_5_text", "kimi_linear"])
+def test_the_reference_of_a_delta_rule_runs_in_bf16(family: str) -> None:
+    """Without autocast inside, it must accept what the layer's 16-bit products pass in."""
+    module = LossModule(_model(family, OTHER_FAMILIES.get(family) or FAMILIES[family].settings)).eval()
+    with torch.autocast("cpu", torch.bfloat16):
+        loss = module(BATCH)[0]
+    torch.testing.assert_close(loss, module(BATCH)[0], rtol=3e-2, atol=0)
+
+
 def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
     """An unknown recurrence would carry its state across the boundaries."""
     pattern = re.compile(r"^@use_kernel_func_from_hub_with_fallback\(.*?^def (\w+)", re.M | re.S)
