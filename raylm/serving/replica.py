@@ -49,6 +49,7 @@ from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.request_validation import add_request_validation
+from raylm.serving.status import announce_context_length
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -61,7 +62,7 @@ class Replica:
     admission: settings of admission control; None if the gateway does it.
     adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
       adapters and later exports cannot prevent a restart.
-    plan: only stored for `read_plan`.
+    plan: of the whole server, for `read_plan`. None outside of Serve.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
@@ -107,6 +108,8 @@ class Replica:
         except Exception as error:
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
             raise ServingError(args.model, f"the engine did not start: {_find_start_error(error)}") from error
+        if plan:
+            announce_context_length(plan, args, self._engine.model_config.max_model_len)
 
     async def __serve_build_asgi_app__(self) -> FastAPI:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
@@ -157,10 +160,6 @@ class Replica:
     async def read_plan(self) -> ServePlan | None:
         """Returns the ServePlan with which this replica was started (running_plan.py)."""
         return self._plan
-
-    async def read_max_model_len(self) -> int:
-        """Returns the engine's context length in tokens. By default, it depends on the free memory."""
-        return int(self._engine.model_config.max_model_len)
 
     async def check_health(self) -> None:
         """Exits the process if the engine is dead, so that Serve replaces the replica."""

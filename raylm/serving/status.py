@@ -3,15 +3,15 @@
 import logging
 import re
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raylm.config.serving import ServeConfig
+from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.engines.defaults import log_context_length
 from raylm.errors import ServingError, last_line
+from raylm.serving.engine_args import get_served_name
 from raylm.serving.plan import ServePlan
 from raylm.utils.formatting import join_names
-from raylm.utils.ray_internals import is_serve_running
+from raylm.utils.ray_internals import is_serve_running, read_from_cluster, write_to_cluster
 
 if TYPE_CHECKING:
     from ray.serve import Application
@@ -22,7 +22,6 @@ logger = logging.getLogger(__name__)
 OWN_APPLICATION_REMEDY = "To run next to it, set app_name and route_prefix to values of your own."
 _POLL_S = 0.5  # polling Serve uses CPU time that the starting engine needs
 _HEALTH_TIMEOUT_S = 2.0
-_REPLICA_TIMEOUT_S = 10.0
 
 
 def list_applications() -> "dict[str, ApplicationStatusOverview]":
@@ -81,22 +80,23 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
     raise ServingError(where, f"did not respond within {config.start_timeout_s:g} s. {message}".strip())
 
 
-def log_context_lengths(plan: ServePlan) -> None:
-    """Logs the context length of each running model for which the engine has chosen it."""
-    from ray import serve
-    from ray.exceptions import RayError
-    from ray.serve.exceptions import RayServeException
+def announce_context_length(plan: ServePlan, args: ModelArgs, num_tokens: int) -> None:
+    """Stores a replica's context length for `log_context_lengths`.
 
-    app_name = plan.config.app_name
-    application = find_application(app_name)
-    deployments = application.deployments if application else {}
-    running = {name for name, deployment in deployments.items() if deployment.replica_states.get("RUNNING")}
+    Asking the replica would take a Serve handle, whose polling prints errors in the driver when Serve shuts down.
+    """
+    write_to_cluster(_make_context_key(plan, args), str(num_tokens).encode())
+
+
+def log_context_lengths(plan: ServePlan) -> None:
+    """Logs the context length of each model whose engine has chosen it."""
     for model in plan.models:
-        if model.args.max_model_len is None and model.deployment in running:
-            handle = serve.get_deployment_handle(model.deployment, app_name)
-            with suppress(RayError, RayServeException, TimeoutError):  # a replica that is stopping fails no deployment
-                lengths = handle.broadcast("read_max_model_len").results(timeout_s=_REPLICA_TIMEOUT_S)
-                log_context_length(model.names[0], min(lengths))
+        if model.args.max_model_len is None and (stored := read_from_cluster(_make_context_key(plan, model.args))):
+            log_context_length(model.names[0], int(stored))
+
+
+def _make_context_key(plan: ServePlan, args: ModelArgs) -> bytes:
+    return f"context-lengths/{plan.config.app_name}/{get_served_name(args)}".encode()
 
 
 def extract_failure_reason(message: str) -> str:

@@ -119,6 +119,7 @@ def test_a_replica_on_another_host_responds(three: Hosts) -> None:
     code, output = three.run("h1", "python", "-c", ASK)
     assert code == 0, output
     assert json.loads(output)["usage"]["completion_tokens"] == 4
-    for host in ("h1", "h2", "h3"):  # HAProxy's admin socket is inside
+    drained = {path.stem for path in three.shared.glob("preempted/hosts/*")} - {"h1"}
+    for host in {"h1", "h2", "h3"} - drained:  # HAProxy's admin socket is inside
         modes = three.run(host, "sh", "-c", "stat -c %a /tmp/raylm-serve-*")[1]
         assert set(modes.split()) == {"700"}

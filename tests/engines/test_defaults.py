@@ -74,7 +74,7 @@ from raylm.serving.replica import Replica
 async def main():
     replica = Replica.__new__(Replica)
     await replica.__init__(ModelArgs(model=sys.argv[1], kv_cache_gib=2**-10, dtype="float32"), None)
-    print("CONTEXT", await replica.read_max_model_len())
+    print("CONTEXT", replica._engine.model_config.max_model_len)
     await replica._exit_stack.aclose()
 
 asyncio.run(main())
