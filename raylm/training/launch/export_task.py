@@ -144,8 +144,11 @@ def _export_on_cluster(
             )
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None
-        finally:
-            ray.cancel(task, force=True)  # after ctrl-c, it must not keep writing into an unlocked run directory
+        except (KeyboardInterrupt, SystemExit):
+            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray 2.60 can abort this process
+            # if a task is canceled just as it completes.
+            ray.cancel(task, force=True)
+            raise
 
 
 def _export_in_task(
