@@ -9,6 +9,7 @@ machine. A result describes that commit, so a later change of raylm/ does not ma
 folder with the datasets, which are not in this repository:
 
     gsm8k_train_alpaca_format.json   GSM8K's training rows (openai/grade-school-math) as instruction, input and output
+    banking77/                       train.csv and test.csv, from banking_data/ of PolyAI-LDN/task-specific-datasets
     llamafactory-demo/               the files *_demo.json in the folder data/ of hiyouga/LLaMA-Factory
     eval/llm-foundry/                arc_easy.jsonl, from scripts/eval/local_data/ of mosaicml/llm-foundry
     tokenizers/gpt2/                 GPT-2's tokenizer files
@@ -46,6 +47,7 @@ RUNS = {
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3",
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
+    "banking77": "DATA/banking77",
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "sequence_parallel": "",

@@ -172,8 +172,9 @@ class DataConfig(BaseConfig):
     """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
     after the last assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept.
     `split`: plain text is split into several sequences."""
-    packing: bool = True
-    """Pack several sequences into one, without padding. Attention never crosses from one sequence to another."""
+    packing: bool | Literal["auto"] = "auto"
+    """Pack several sequences into one, without padding. Attention never crosses from one sequence to another. `auto`:
+    on, unless `training.global_batch_size=auto` needs steps smaller than one packed sequence."""
     shuffle: bool = True
     """Shuffle the rows in each epoch, with `run.seed`. If false, rows keep the order of the files."""
     role_map: dict[str, str] = {}

@@ -20,7 +20,7 @@ from pydantic import JsonValue, ValidationError
 from raylm.config.base import flatten, read_scalars
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import DeepspeedConfig, TrainerConfig
+from raylm.config.trainer import DeepspeedConfig
 from raylm.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     content = _read_json(source) if isinstance(source, str) else source
     stated = _list_stated_settings(content, user, num_workers)
     derived = {item.setting: item.value for item in stated}
-    derived = _derive_defaults(content, derived, user, num_workers) | derived
+    derived = _derive_defaults(content, user) | derived
     effective = {"deepspeed.stage": DeepspeedConfig().stage, **derived, **user}
     stage = effective["deepspeed.stage"]
     has_other_optimizer = derived.get("optimizer.name") not in (None, effective.get("optimizer.name"))
@@ -219,11 +219,11 @@ def check_deepspeed_json(config: TrainConfig) -> None:
             json.dumps(stated.value),
             json.dumps(actual.get(stated.setting)),
         )
-    if "scheduler.params.total_num_steps" in values and config.training.num_epochs:
+    if "scheduler.params.total_num_steps" in values and config.training.epoch_limit:
         logger.warning(
             "deepspeed.config: the learning rate decays until the end of the run, which training.num_epochs=%d can "
             "put before scheduler.params.total_num_steps.",
-            config.training.num_epochs,
+            config.training.epoch_limit,
         )
 
 
@@ -323,20 +323,12 @@ def _list_stated_settings(
     return list({item.setting: item for item in stated}.values())
 
 
-def _derive_defaults(
-    content: Mapping[str, Any], stated: Mapping[str, Any], user: Mapping[str, Any], num_workers: int
-) -> dict[str, Any]:
-    """Returns the defaults of raylm that a JSON changes without stating them. stated, user: settings by dotted key."""
+def _derive_defaults(content: Mapping[str, Any], user: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the defaults of raylm that a JSON changes without stating them. user: settings by dotted key."""
     defaults = {}
     asks_for_zero = "training.strategy" in user or any(user.get(f"deepspeed.{kind}") for kind in _OFFLOADED)
     if not content.get("zero_optimization") and not asks_for_zero:
         defaults["deepspeed.stage"] = 0
-    stated_size = stated.get("training.micro_batch_size")
-    if isinstance(stated_size, int):
-        global_size = _round_up(TrainerConfig().global_batch_size, stated_size, num_workers)
-        defaults["training.global_batch_size"] = _round_up(
-            global_size, user.get("training.micro_batch_size"), num_workers
-        )
     return defaults
 
 

@@ -16,6 +16,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
     BASE_LEARNING_RATE,
+    FULL_BATCH_SIZE,
     METHODS,
     CheckpointConfig,
     DeepspeedConfig,
@@ -79,20 +80,6 @@ RULES: tuple[Rule, ...] = (
         lambda c: c.training.strategy == "single" and c.cluster.max_workers > 1,
         "training.strategy=single excludes cluster.num_workers={0.cluster.max_workers}. Set training.strategy=auto, "
         "or cluster.num_workers=1",
-    ),
-    (
-        lambda c: c.cluster.is_elastic and c.micro_batches_per_step < c.cluster.max_workers,
-        "training.global_batch_size={1.global_batch_size} has fewer micro-batches ({0.micro_batches_per_step}) than "
-        "cluster.num_workers has workers ({0.cluster.max_workers})",
-    ),
-    (
-        lambda c: (
-            not c.cluster.is_elastic
-            and c.training.sequence_parallel_size == 1
-            and c.micro_batches_per_step % c.cluster.max_workers
-        ),
-        "training.global_batch_size={1.global_batch_size} must be a multiple of training.micro_batch_size x "
-        "cluster.num_workers = {1.micro_batch_size} x {0.cluster.max_workers}",
     ),
     (
         lambda c: (
@@ -276,6 +263,20 @@ class TrainConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
+    def apply_default_steps(self) -> Self:
+        """Only SFT defaults to `auto`. Other objectives can ask for it, except online ones, whose steps don't depend
+        on the dataset's size. Like the learning rate, these defaults stay unset for pydantic."""
+        if self.objective.name == "sft":
+            return self
+        given = self.training.model_fields_set
+        values = dict(self.training)
+        for name, default in (("global_batch_size", FULL_BATCH_SIZE), ("num_epochs", None)):
+            if values[name] == "auto" and (name not in given or self.objective.is_online):
+                values[name] = default
+        object.__setattr__(self, "training", TrainerConfig.model_construct(given, **values))
+        return self
+
+    @model_validator(mode="after")
     def check_rules(self) -> Self:
         for setting, excluded, reason in EXCLUSIONS:
             if self._has(setting) and self._has(excluded):
@@ -363,8 +364,8 @@ class TrainConfig(BaseConfig):
 
     @property
     def micro_batches_per_step(self) -> int:
-        """Number of micro-batches in a global batch, over all ranks."""
-        return self.training.global_batch_size // self.training.micro_batch_size
+        """Number of micro-batches in a global batch, over all ranks. The last one may be smaller."""
+        return math.ceil(self.training.sequences_per_step / self.training.micro_batch_size)
 
     def replace_checkpointing(self, setting: bool | Literal["offload"]) -> Self:
         """Returns a copy with this value of `training.gradient_checkpointing`."""

@@ -14,6 +14,8 @@ Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 BASE_LEARNING_RATE = 2e-5
 """Default learning rate of full fine-tuning."""
+FULL_BATCH_SIZE = 8
+"""Default number of packed sequences per step for a large dataset."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,15 +63,17 @@ class TrainerConfig(BaseConfig):
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
     """How ranks share the work. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed` shard weights,
     gradients and optimizer state among the ranks (sections `fsdp` and `deepspeed`)."""
-    num_epochs: Annotated[int, Field(ge=1)] | None = None
-    """Number of passes over the data. Default: 1, or with `max_steps` as many as it needs."""
+    num_epochs: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
+    """Number of passes over the data. `auto`: 1 for a large dataset and up to 5 for a small one (docs/training.md).
+    `null`, the default for objectives other than `sft`: 1. With `max_steps`, both repeat the data as needed."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
-    """Number of optimizer steps. If `num_epochs` is set too, the run ends at the first of both."""
-    global_batch_size: int = Field(default=8, ge=1)
-    """Packed sequences per optimizer step, over all ranks. The number of gradient accumulation steps follows from
-    it."""
+    """Number of optimizer steps. If `num_epochs` is a number too, the run ends at whichever comes first."""
+    global_batch_size: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    """Packed sequences per optimizer step, over all ranks. It determines the number of gradient accumulation steps.
+    `auto`: 8 for a large dataset, and smaller steps for a small one (docs/training.md). Objectives other than `sft`
+    default to 8."""
     micro_batch_size: int = Field(default=1, ge=1)
-    """Packed sequences per rank and forward pass."""
+    """Maximum number of packed sequences per rank and forward pass."""
     sequence_parallel_size: int = Field(default=1, ge=1)
     """Number of ranks that split the tokens of each packed sequence among them, for long sequences
     (docs/long-context.md). Must divide `cluster.num_workers`. Needs `model.attention=segments`."""
@@ -119,9 +123,19 @@ class TrainerConfig(BaseConfig):
     classes themselves, or their objects."""
 
     @property
+    def sequences_per_step(self) -> int:
+        """`global_batch_size` as a number. Until the data has been measured, `auto` assumes a large dataset."""
+        return FULL_BATCH_SIZE if self.global_batch_size == "auto" else self.global_batch_size
+
+    @property
+    def epoch_limit(self) -> int | None:
+        """`num_epochs` if it's a number."""
+        return None if self.num_epochs == "auto" else self.num_epochs
+
+    @property
     def max_epochs(self) -> int:
         """Maximum number of passes over the data. Each has at least one step."""
-        return self.num_epochs or self.max_steps or 1
+        return self.epoch_limit or self.max_steps or 1
 
     @property
     def checkpointing_interval(self) -> int:
@@ -144,15 +158,6 @@ class TrainerConfig(BaseConfig):
     def check_early_stopping(self) -> Self:
         if self.early_stopping_patience is not None and not self.evaluates_at_intervals:
             raise ValueError("early_stopping_patience needs evaluations during the run. Set training.evals_per_epoch")
-        return self
-
-    @model_validator(mode="after")
-    def check_batch_sizes(self) -> Self:
-        if self.global_batch_size % self.micro_batch_size:
-            raise ValueError(
-                f"global_batch_size ({self.global_batch_size}) must be a multiple of micro_batch_size "
-                f"({self.micro_batch_size})"
-            )
         return self
 
 

@@ -93,7 +93,7 @@ def compute_data_stats(
     if PAIRS in report.kinds or LABELED in report.kinds:  # these rows have two sequences
         packed_length *= 2
     num_packed = plan_epoch(
-        table.lengths, max_seq_len=packed_length, packing=config.packing, shuffle=config.shuffle, seed=0, epoch=0
+        table.lengths, max_seq_len=packed_length, packing=bool(config.packing), shuffle=config.shuffle, seed=0, epoch=0
     ).num_packed_sequences
     return counts | {
         "packed_rows": num_packed,

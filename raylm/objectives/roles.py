@@ -72,7 +72,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         max_seq_len=config.data.max_seq_len,
         forward_tokens=config.packed_length * config.training.micro_batch_size,
         scores=config.objective.spec.scores,
-        packs_sequences=always_packs or config.data.packing or config.training.micro_batch_size > 1,
+        packs_sequences=always_packs or bool(config.data.packing) or config.training.micro_batch_size > 1,
         shares_prompts=has_groups,
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )

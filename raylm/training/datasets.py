@@ -25,6 +25,7 @@ from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader,
 from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
+from raylm.training.auto_steps import choose_steps, measure_epoch
 from raylm.training.fingerprint import fingerprint_reference_adapter
 from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import StepCounter, estimate_order, get_packing_options, plan_evaluation, plan_order
@@ -62,9 +63,13 @@ class PreparedData:
         """Whether all windows were read and checked. Otherwise, only the first one was."""
         return not (self.order and self.order.is_estimated)
 
+    def resolve_auto(self, config: TrainConfig) -> TrainConfig:
+        """Returns the configuration with the batch size, epochs and packing that `auto` chooses for this data."""
+        return choose_steps(config, measure_epoch(self.table, scale=len(self.dataset.windows)))
+
     def fits(self, config: TrainConfig) -> bool:
         """Returns whether a run with the same rows and tokens, such as another trial of a sweep, can use these data."""
-        return self.order is None or self.order_key == _compute_order_key(config)
+        return self.order is None or self.order_key == _compute_order_key(self.resolve_auto(config))
 
     def plan(self, config: TrainConfig) -> BatchOrder:
         """Returns the order of a run that `fits`."""
@@ -101,7 +106,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         held_out = select_held_out(window, data_config.eval_ratio, seed=config.split_seed, num_windows=num_windows)
     data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
-        data = _plan_windows(config, data, reader, folder)
+        data = _plan_windows(data.resolve_auto(config), data, reader, folder)
     data.report.check("data.train", on_bad_row=data_config.on_bad_row, max_bad_ratio=data_config.max_bad_ratio)
     where = "data.train" if data.is_fully_read else f"data.train, window 1 of {len(dataset.windows):,}"
     logger.info("%s: %s", where, data.report.describe())
@@ -267,7 +272,7 @@ def _add_evaluation(config: TrainConfig, data: PreparedData, table: TokenTable, 
     """Adds evaluation rows. sets: see `plan_evaluation`."""
     if config.objective.is_online:
         return replace(data, prompts=table)
-    return replace(data, evaluation=(table, plan_evaluation(config, table.lengths, sets)))
+    return replace(data, evaluation=(table, plan_evaluation(data.resolve_auto(config), table.lengths, sets)))
 
 
 def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:

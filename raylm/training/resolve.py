@@ -29,10 +29,11 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.runs.trackers.uploader import check_trackers
+from raylm.training.auto_steps import pin_steps
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.fingerprint import pin_date, pin_learning_rate
-from raylm.training.resume import find_origin, read_earlier_fingerprint
+from raylm.training.resume import find_origin, find_resumed_attempt, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.imports import load_function
 from raylm.utils.ray_jobs import check_shared_folder
@@ -74,6 +75,8 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     earlier_fingerprint = read_earlier_fingerprint(config, run)
     config = pin_date(config, earlier_fingerprint)
     config = pin_learning_rate(config, earlier_fingerprint)
+    if earlier_attempt := find_resumed_attempt(config, run):
+        config = pin_steps(config, earlier_attempt.settings)
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     check_optimizer_use(config)

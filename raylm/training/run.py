@@ -119,7 +119,7 @@ def run_training(
     with start_run(resolved) as started:
         run = started.job.run
         events = EventsWriter(run.path)
-        with send_metrics(resolved.config, run.path):
+        with send_metrics(started.job.config, run.path):
             job = replace(started.job, callbacks=pickled)
             with stop_on_signals(run.path):
                 result = run_workers(replace(started, job=job), may_use_driver=may_use_driver)

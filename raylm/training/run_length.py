@@ -41,7 +41,7 @@ class StepEstimate:
 
 def get_packing_options(config: TrainConfig) -> PackingOptions:
     """Returns the settings that shuffle and pack the training rows."""
-    packing = config.data.packing and not config.objective.is_online  # a row is a prompt
+    packing = bool(config.data.packing) and not config.objective.is_online  # a row is a prompt
     return PackingOptions(config.packed_length, packing, config.data.shuffle, config.run.seed)
 
 
@@ -55,7 +55,7 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights 
         lengths,
         get_packing_options(config),
         num_epochs=config.training.max_epochs,
-        global_batch_size=config.training.global_batch_size,
+        global_batch_size=config.training.sequences_per_step,
         max_steps=config.training.max_steps,
         weights=weights,
     )
@@ -71,17 +71,17 @@ def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int, 
     if not training.max_steps:
         return None
     plan = get_packing_options(config).plan_window(table.lengths, table.weights, epoch=0)
-    epoch_steps = math.ceil(plan.num_packed_sequences * scale / training.global_batch_size)
-    if not epoch_steps or epoch_steps * (training.num_epochs or math.inf) < _SAFETY_FACTOR * training.max_steps:
+    epoch_steps = math.ceil(plan.num_packed_sequences * scale / training.sequences_per_step)
+    if not epoch_steps or epoch_steps * (training.epoch_limit or math.inf) < _SAFETY_FACTOR * training.max_steps:
         return None
     return BatchOrder(
         epochs=(plan,),
-        global_batch_size=training.global_batch_size,
+        global_batch_size=training.sequences_per_step,
         num_steps=training.max_steps,
         steps_per_epoch=(epoch_steps,) * math.ceil(training.max_steps / epoch_steps),
         num_windows=num_windows,
         is_estimated=True,
-        num_epochs=training.num_epochs,
+        num_epochs=training.epoch_limit,
     )
 
 
@@ -93,7 +93,7 @@ class StepCounter:
         self._training = config.training
         self._options = get_packing_options(config)
         self._first_plan = self._options.plan_window(table.lengths, table.weights, epoch=0)
-        self._num_packed = np.zeros(config.training.num_epochs or 1, np.int64)
+        self._num_packed = np.zeros(config.training.epoch_limit or 1, np.int64)
         self._num_windows = 0
         self.add(table)
 
@@ -107,19 +107,19 @@ class StepCounter:
     def build_order(self) -> BatchOrder:
         """Returns the order of the run, after its last window."""
         training = self._training
-        steps_per_epoch: Sequence[int] = [math.ceil(count / training.global_batch_size) for count in self._num_packed]
+        steps_per_epoch: Sequence[int] = [math.ceil(count / training.sequences_per_step) for count in self._num_packed]
         num_steps = min(sum(steps_per_epoch), training.max_steps or sum(steps_per_epoch))
-        is_open_ended = bool(training.max_steps and num_steps and not training.num_epochs)
+        is_open_ended = bool(training.max_steps and num_steps and not training.epoch_limit)
         if is_open_ended:  # the first window was empty, so the steps could not be estimated from it
             num_steps = training.max_steps or 0
             steps_per_epoch = [steps_per_epoch[0]] * math.ceil(num_steps / steps_per_epoch[0])
         return BatchOrder(
             epochs=(self._first_plan,),
-            global_batch_size=training.global_batch_size,
+            global_batch_size=training.sequences_per_step,
             num_steps=num_steps,
             steps_per_epoch=tuple(steps_per_epoch),
             num_windows=self._num_windows,
-            num_epochs=training.num_epochs,
+            num_epochs=training.epoch_limit,
         )
 
 
@@ -131,7 +131,7 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     """
     data_config = config.data
     micro_batch_size = config.training.micro_batch_size
-    options = PackingOptions(config.packed_length, data_config.packing, shuffle=False, seed=0)
+    options = PackingOptions(config.packed_length, bool(data_config.packing), shuffle=False, seed=0)
     epochs = []
     for set_index in range(len(data_config.eval) or 1):
         sequences = np.flatnonzero(sets == set_index)
@@ -144,10 +144,15 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
     return BatchOrder(tuple(epochs), micro_batch_size, sum(num_batches), num_batches)
 
 
+def count_examples_per_step(order: BatchOrder, table: TokenTable) -> int:
+    """Returns the average number of examples (sequences or pairs) in a step. table: the first window."""
+    return round(order.compute_mean_per_step(np.ones(len(table.lengths))))
+
+
 def describe_steps(order: BatchOrder, table: TokenTable) -> str:
     """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step. table:
     the first window."""
-    examples = format_count(round(order.compute_mean_per_step(np.ones(len(table.lengths)))), "example")
+    examples = format_count(count_examples_per_step(order, table), "example")
     epoch_length = format_count(order.steps_per_epoch[0], "step")
     if order.is_estimated:
         epoch_length = f"about {epoch_length}"
@@ -179,6 +184,22 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
         )
 
 
+def warn_about_idle_workers(config: TrainConfig) -> None:
+    """Warns if a step has too few micro-batches to give every worker one."""
+    training = config.training
+    num_workers = config.cluster.max_workers
+    num_busy = config.micro_batches_per_step * training.sequence_parallel_size
+    if config.objective.is_online or num_busy >= num_workers:
+        return
+    logger.warning(
+        "A step has work for only %d of %d workers. This doesn't affect the results. Use fewer workers if the model "
+        "fits, or set training.global_batch_size=%d if you have enough data for larger steps.",
+        num_busy,
+        num_workers,
+        num_workers * training.micro_batch_size,
+    )
+
+
 def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstimate:
     """Estimates the length of a run by packing a sample of its sequences."""
     lengths = sample.table.lengths
@@ -192,7 +213,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
     lengths = lengths[chosen]
     weights = replace(weights, sources=weights.sources[chosen])
     epoch = get_packing_options(config).plan_window(lengths, weights, epoch=0)
-    epoch_steps = math.ceil(round(epoch.num_packed_sequences * scale) / training.global_batch_size)
+    epoch_steps = math.ceil(round(epoch.num_packed_sequences * scale) / training.sequences_per_step)
     num_steps = epoch_steps * training.max_epochs
     if training.max_steps:
         num_steps = min(num_steps, training.max_steps)
@@ -202,7 +223,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
 
 
 def _suggest_more_steps(config: TrainConfig) -> str:
-    batch_size = config.training.global_batch_size
+    batch_size = config.training.sequences_per_step
     epochs = f"training.num_epochs ({config.training.max_epochs})"
     if batch_size > 1:
         return f"Lower training.global_batch_size ({batch_size}), or raise {epochs}."

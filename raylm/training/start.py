@@ -28,6 +28,7 @@ from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import watch_run
 from raylm.runs.run_dir import SUMMARY_FILE, RunDir, begin_run, dump_stored_settings, open_run_dir
+from raylm.training.auto_steps import describe_choice
 from raylm.training.checks import check_device
 from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
 from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
@@ -36,7 +37,12 @@ from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
-from raylm.training.run_length import describe_steps, warn_about_run_length
+from raylm.training.run_length import (
+    count_examples_per_step,
+    describe_steps,
+    warn_about_idle_workers,
+    warn_about_run_length,
+)
 from raylm.utils.cluster import connect_to_ray, describe_connecting
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import work_folder
@@ -53,8 +59,14 @@ class PlannedData:
     order: BatchOrder
 
     def write_summary(self, run: RunDir, report: DataReport) -> None:
-        """Writes data.json: the counts of the training rows that were read, and the numbers of windows and steps."""
-        summary = {**report.summarize(), "num_windows": self.order.num_windows, "num_steps": self.order.num_steps}
+        """Writes data.json: the counts of the training rows that were read, and the run's size."""
+        summary = {
+            **report.summarize(),
+            "num_windows": self.order.num_windows,
+            "num_steps": self.order.num_steps,
+            "num_epochs": len(self.order.steps_per_epoch),
+            "examples_per_step": count_examples_per_step(self.order, self.prepared.table),
+        }
         write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
 
@@ -100,6 +112,10 @@ def start_run(
             if prepared is None or not prepared.fits(config):
                 events.write("tokenizing")
                 prepared = prepare_data(resolved, run.start, scratch)
+            config = prepared.resolve_auto(config)
+            if choice := describe_choice(resolved.config, config):
+                logger.info("auto: chose %s for this dataset", choice)
+            resolved = replace(resolved, config=config)
             data = _plan_data(resolved, prepared)
             earlier = read_attempts(run.path) if config.training.resume else []
             attempt = _describe_attempt(resolved, point, data, number=len(earlier))
@@ -157,6 +173,7 @@ def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
     order = prepared.plan(resolved.config)
     logger.info("data.train: %s", describe_steps(order, prepared.table))
     warn_about_run_length(resolved.config, order.num_steps)
+    warn_about_idle_workers(resolved.config)
     return PlannedData(prepared, order)
 
 

@@ -96,7 +96,7 @@ def occupy_machine(api: Api) -> Iterator[None]:
     """Within the block, an earlier job seems to run, so that new jobs stay queued. They are cancelled at the end."""
     job = JobFolder(api.folder / ".raylm-ui/jobs/ftjob-0000000000000000")
     request = JobRequest(model="earlier", training_file="none")
-    record = JobRecord(id=job.path.name, created_at=time.time(), run_name="earlier", request=request, rows_per_step=1)
+    record = JobRecord(id=job.path.name, created_at=time.time(), run_name="earlier", request=request)
     with lock_file(job.lock):
         job.append("queued")
         job.yaml.write_text("{training: {method: lora}, optimizer: {learning_rate: 1}}")

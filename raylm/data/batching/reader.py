@@ -100,10 +100,10 @@ class StepReader:
         return BatchIndices(table, rows, step, windows[0].start.epoch)
 
     def iter_batches(self, size: int, *, start_step: int = 0) -> Iterator[BatchIndices]:
-        """Yields all micro-batches from `start_step` on. size: number of packed sequences in each."""
+        """Yields all micro-batches from `start_step` on. size: maximum number of packed sequences in each."""
         for step in range(start_step, self.order.num_steps):
             for position in range(0, self.order.global_batch_size, size):
-                yield self.get_batch(step, position, size)
+                yield self.get_batch(step, position, min(size, self.order.global_batch_size - position))
 
     def iter_missing_batches(self, known_digests: np.ndarray, *, packed_length: int) -> Iterator[BatchIndices]:
         """Yields the rows that the run uses, packed and without duplicates. Skips rows whose digest is in

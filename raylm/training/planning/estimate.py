@@ -15,12 +15,13 @@ from raylm.errors import ConfigError
 from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
+from raylm.training.auto_steps import choose_steps, describe_choice, measure_epoch
 from raylm.training.checks import check_device
 from raylm.training.planning.checkpointing import Setting, advise_checkpointing
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
-from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_run_length
+from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_idle_workers, warn_about_run_length
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -64,6 +65,8 @@ def plan_training(
         precision = resolve_precision(config.training.precision, device)
     data = estimate_dataset(config.data.train, config.data, source, seed=config.split_seed, where="data.train")
     data.report.check_kind("data.train", config.objective)
+    requested = config
+    config = choose_steps(requested, measure_epoch(data.table, scale=data.scale))
     if config.data.eval:
         evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.split_seed, where="data.eval")
         if evaluated.exact:
@@ -80,6 +83,7 @@ def plan_training(
     tokens_per_step = length.tokens_per_step
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
+        warn_about_idle_workers(config)
     tokens = tokens_per_step * steps
     flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_token_ratio)
     rate = tokens_per_second
@@ -132,7 +136,8 @@ def plan_training(
         steps_per_epoch=steps_per_epoch,
         steps=steps,
         tokens=tokens,
-        packed_sequences_per_step=config.training.global_batch_size,
+        packed_sequences_per_step=config.training.sequences_per_step,
+        auto_settings=describe_choice(requested, config),
         tokens_per_step=tokens_per_step,
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,

@@ -21,6 +21,7 @@ class Plan(ReadableResult):
     rejected: unusable rows by reason, among the rows that were read.
     sequences: number of training sequences before packing.
     packed_sequences_per_step: number of packed sequences in a global batch.
+    auto_settings: the batch size, epochs and packing that `auto` chose, as command-line overrides.
     gradient_checkpointing: its value, with `auto` resolved.
     checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).
@@ -50,6 +51,7 @@ class Plan(ReadableResult):
     steps: int
     tokens: int
     packed_sequences_per_step: int
+    auto_settings: str
     tokens_per_step: int
     loss_token_ratio: float
     flops_per_token: float
@@ -106,6 +108,9 @@ def format_plan(plan: Plan) -> list[str]:
     ]
     if rejected:
         lines.append(f"rejected rows   {rejected}, among the rows that were read")
+    if plan.auto_settings:
+        caveat = " (for this estimate; the run may choose differently)" if qualifier else ""
+        lines.append(f"auto            {plan.auto_settings}{caveat}")
     workers = format_count(plan.node_workers, "worker")
     node = f"a node with {workers} needs {format_gib(plan.node_bytes)} GiB of host memory"
     if plan.node_limit_bytes:

@@ -35,7 +35,13 @@ class CheckedRows:
 def check_rows(config: TrainConfig) -> CheckedRows:
     """Returns the counts of the training rows. Raises the RaylmError with which `raylm train` would stop."""
     # The page checks a job after each change, and these settings have no effect on the rows.
-    return _check_cached(config.model_dump_json(exclude_unset=True, exclude={"optimizer", "run"}))
+    ignored: dict[str, bool | set[str]] = {
+        "optimizer": True,
+        "run": True,
+        "training": {"global_batch_size", "num_epochs", "max_steps"},
+        "cluster": {"num_workers"},
+    }
+    return _check_cached(config.model_dump_json(exclude_unset=True, exclude=ignored))
 
 
 @lru_cache(maxsize=16)

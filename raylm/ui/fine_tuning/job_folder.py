@@ -34,7 +34,6 @@ class JobRecord(BaseModel):
     run_name: str
     """Name of the run directory, and of the fine-tuned model."""
     request: JobRequest
-    rows_per_step: int
 
 
 class JobEvent(BaseModel):

@@ -125,7 +125,6 @@ def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> Fi
             created_at=time.time(),
             run_name=run_dir.name,
             request=request,
-            rows_per_step=checked.rows_per_step,
         )
         folder = JobFolder(_locate_jobs(config) / record.id)
         try:

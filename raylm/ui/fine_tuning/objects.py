@@ -1,5 +1,6 @@
 """Uploads and jobs as the objects of OpenAI's API. The types are those of the `openai` package."""
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import isfinite
@@ -23,6 +24,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import get_default_learning_rate
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
 from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.run_dir import SUMMARY_FILE
 from raylm.ui.fine_tuning.job_folder import JobState
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 from raylm.ui.fine_tuning.request import DpoOptions
@@ -87,14 +89,17 @@ def describe_upload(upload: Upload) -> FileObject:
 
 
 def describe_job(job: FineTuneJob) -> JobObject:
-    """Returns OpenAI's job, with the values that `auto` has chosen."""
+    """Returns OpenAI's job. Once the run has read its data, `auto` is replaced by the chosen values."""
     request = job.record.request
     settings = read_yaml(job.folder.yaml)
     default_rate = get_default_learning_rate(settings["training"]["method"], request.objective)
+    summary: dict[str, int] = {}
+    with suppress(OSError, ValueError):
+        summary = json.loads((job.run.path / SUMMARY_FILE).read_text())
     hyperparameters = Hyperparameters(
-        batch_size=job.record.rows_per_step,
+        batch_size=request.options.batch_size or summary.get("examples_per_step") or "auto",
         learning_rate_multiplier=round(float(settings["optimizer"]["learning_rate"]) / default_rate, 9),
-        n_epochs=int(settings["training"].get("num_epochs", 0)) or "auto",
+        n_epochs=request.options.n_epochs or summary.get("num_epochs") or "auto",
     )
     values = hyperparameters.model_dump()
     if request.objective == "dpo":

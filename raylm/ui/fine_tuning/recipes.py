@@ -29,8 +29,6 @@ MODEL_RECIPES: dict[str, RecipeName] = {
 """Model of examples/recipes -> the recipe with which it fits on one GPU."""
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_SEQ_LEN = 2048
-GLOBAL_BATCH_SIZE = 8
-"""Packed sequences per step, if the dataset is large enough."""
 
 
 def list_models(config: UiConfig) -> tuple[str, ...]:

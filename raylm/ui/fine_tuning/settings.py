@@ -1,6 +1,5 @@
 """Turns the request of a job into the YAML file of `raylm train`, and checks it with all rows of its files."""
 
-import math
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,19 +12,12 @@ from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.models.folder import read_config_json
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
-from raylm.ui.fine_tuning.recipes import GLOBAL_BATCH_SIZE, MAX_SEQ_LEN, build_recipe_settings, list_models
+from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
 
 Settings = dict[str, JsonValue]
 """Settings of `raylm train` by dotted key."""
-
-_STEPS_PER_EPOCH = 25
-"""`batch_size=auto` makes batches smaller until an epoch has this many steps."""
-_MIN_STEPS = 60
-_MIN_EPOCHS = 3
-_MAX_EPOCHS = 10
-"""`n_epochs=auto` is the lowest number within these limits that gives _MIN_STEPS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +25,10 @@ class CheckedJob:
     """A request that can be trained.
 
     settings: without `run.dir`.
-    rows_per_step: OpenAI's `batch_size`. With packing, it is a mean.
     """
 
     settings: Settings
     rows: CheckedRows
-    rows_per_step: int
 
     def format_yaml(self, run_dir: Path) -> str:
         """Returns the YAML file for `raylm train`."""
@@ -50,7 +40,7 @@ class CheckedJob:
 
 
 def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
-    """Returns the settings of a request, with `auto` resolved. Writes no files.
+    """Returns the settings of a request. Writes no files.
 
     Raises RaylmError with the message of the command line, in which uploads have the names that the client has sent.
     """
@@ -59,7 +49,7 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
     uploads = [store.find(file_id) for file_id in request.file_ids]
     try:
         settings = _translate(request, [store.locate(upload) for upload in uploads])
-        return _choose_length(request, settings, check_rows(load_config(TrainConfig, settings)))
+        return CheckedJob(settings, check_rows(load_config(TrainConfig, settings)))
     except RaylmError as error:
         parts = [error.where, error.problem, error.remedy]
         for upload in uploads:
@@ -75,13 +65,10 @@ def _check_limits(config: UiConfig, request: JobRequest) -> None:
     num_cores = os.cpu_count() or 1
     if config.cluster_address is None and request.num_workers > num_cores:
         raise ConfigError("num_workers", "is more than this machine has cores.", f"Use at most {num_cores}.")
-    batch_size = request.options.batch_size
-    if batch_size and batch_size % request.num_workers:
-        raise ConfigError("batch_size", f"must be a multiple of num_workers={request.num_workers}.")
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:
-    """Returns the settings that do not depend on the rows. paths: the training file, and the validation file."""
+    """Returns a request's settings. paths: the training file, and the validation file."""
     model = Path(request.model).expanduser()
     model_path = str(model.absolute()) if model.exists() else request.model  # a job has another working directory
     sources: list[JsonValue] = []
@@ -98,6 +85,11 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.allow_image_paths": False,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),
+        "data.packing": False if request.options.batch_size else None,  # OpenAI's batch size counts rows
+        "training.global_batch_size": request.options.batch_size or "auto",
+        "training.num_epochs": request.options.n_epochs or "auto",
+        "training.max_steps": request.max_steps,
+        "cluster.num_workers": request.num_workers if request.num_workers > 1 else None,
     }
     default_rate = get_default_learning_rate(str(settings["training.method"]), request.objective)
     multiplied_rate = float(f"{default_rate * (request.options.learning_rate_multiplier or 1):.12g}")
@@ -115,33 +107,3 @@ def _choose_max_seq_len(model: str) -> int:
     model_config = read_config_json(model)
     text_config = model_config.get("text_config") or model_config
     return min(MAX_SEQ_LEN, int(text_config.get("max_position_embeddings") or MAX_SEQ_LEN))
-
-
-def _choose_length(request: JobRequest, settings: Settings, rows: CheckedRows) -> CheckedJob:
-    """Adds the batch size, the epochs and the workers.
-
-    raylm's batches count packed sequences, and 100 short rows fit into three of them. So rows are packed only if the
-    epoch still has enough steps. Otherwise, and with a given `batch_size`, a sequence is a row.
-    """
-    trained_ratio = 1 - (request.eval_ratio or 0)
-    num_rows = max(1, round(rows.report.used * trained_ratio))
-    num_packed = math.ceil(rows.report.tokens * trained_ratio / load_config(TrainConfig, settings).packed_length)
-    workers = request.num_workers
-    is_packed = request.options.batch_size is None and num_packed >= _STEPS_PER_EPOCH * workers
-    num_sequences = num_packed if is_packed else num_rows
-    automatic_size = max(1, min(num_sequences // _STEPS_PER_EPOCH, GLOBAL_BATCH_SIZE))
-    batch_size = request.options.batch_size or workers * math.ceil(automatic_size / workers)
-    epoch_steps = math.ceil(num_sequences / batch_size)
-    num_epochs = request.options.n_epochs
-    if num_epochs is None and request.max_steps is None:
-        num_epochs = max(_MIN_EPOCHS, min(math.ceil(_MIN_STEPS / epoch_steps), _MAX_EPOCHS))
-    length: Settings = {
-        "data.packing": is_packed,
-        "training.global_batch_size": batch_size,
-        "training.num_epochs": num_epochs,
-        "training.max_steps": request.max_steps,
-        "cluster.num_workers": workers if workers > 1 else None,
-    }
-    settings = settings | {key: value for key, value in length.items() if value is not None}
-    load_config(TrainConfig, settings)  # checks the rules between settings
-    return CheckedJob(settings, rows, max(1, round(batch_size * num_rows / num_sequences)))

@@ -22,7 +22,7 @@ def job(tmp_path: Path) -> JobFolder:
     job = JobFolder(tmp_path / ".raylm-ui/jobs/ftjob-0000000000000000")
     job.path.mkdir(parents=True)
     request = JobRequest(model="org/base", training_file="none")
-    record = JobRecord(id=job.path.name, created_at=0, run_name="mine", request=request, rows_per_step=1)
+    record = JobRecord(id=job.path.name, created_at=0, run_name="mine", request=request)
     (job.path / RECORD_FILE).write_text(record.model_dump_json())
     job.append("queued")
     return job
