@@ -46,7 +46,7 @@ def main() -> None:
         )
         assert run.export_dir is not None
         answers = generate_answers(run.export_dir, [row["prompt"] for row in test_rows])
-    num_matches = sum(answer == row["completion"] for answer, row in zip(answers, test_rows, strict=True))
+    num_matches = sum(answer == row["response"] for answer, row in zip(answers, test_rows, strict=True))
     result = {
         "training rows": len(train_rows),
         "examples per step": run.data["examples_per_step"],
@@ -62,9 +62,9 @@ def main() -> None:
 def read_rows(file: Path) -> list[dict[str, str]]:
     """Returns every second row of every eighth intent in alphabetical order."""
     with file.open(newline="", encoding="utf-8") as lines:
-        rows = [{"prompt": row["text"], "completion": row["category"]} for row in csv.DictReader(lines)]
-    intents = sorted({row["completion"] for row in rows})[::8]
-    return [row for row in rows if row["completion"] in intents][::2]
+        rows = [{"prompt": row["text"], "response": row["category"]} for row in csv.DictReader(lines)]
+    intents = sorted({row["response"] for row in rows})[::8]
+    return [row for row in rows if row["response"] in intents][::2]
 
 
 def generate_answers(model_dir: str, questions: list[str]) -> list[str]:
