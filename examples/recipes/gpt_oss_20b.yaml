@@ -18,8 +18,6 @@ cluster:
   use_gpu: true
 training:
   method: qlora
-  num_epochs: 1
-  global_batch_size: 8  # up to 16,384 tokens per step; lower it for a small dataset
   gradient_checkpointing: true
 lora:
   rank: 16

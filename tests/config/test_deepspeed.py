@@ -96,7 +96,7 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
         ({"fp16": {"enabled": True}, "zero_optimization": {"stage": 0}}, {"training.precision": "fp16"}),
         ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
         ({"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5}, {"training.global_batch_size": 30}),
-        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": 12}),
+        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": "auto"}),
         ({"train_micro_batch_size_per_gpu": 3, "train_batch_size": 6}, {"training.global_batch_size": 6}),
         ({"fp16": {"enabled": True}}, {"training.precision": "fp16", "deepspeed.stage": 0}),
         ({"zero_optimization": {"offload_param": {"device": "CPU"}}}, {"deepspeed.offload_param": True}),

@@ -161,9 +161,6 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ("trainig.num_epochs=1", "unknown key trainig. Did you mean training?"),
         ("learning_rate=1", "unknown key learning_rate. Did you mean optimizer.learning_rate?"),
         ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid integer"),
-        ("training.micro_batch_size=3", "global_batch_size (8) must be a multiple of micro_batch_size (3)"),
-        ("cluster.num_workers=3", "must be a multiple of training.micro_batch_size x cluster.num_workers = 1 x 3"),
-        ("cluster.num_workers=[1, 9]", "has fewer micro-batches (8) than cluster.num_workers has workers (9)"),
         ("cluster.num_workers=[3, 2]", r"num_workers=[3, 2] must be [min, max]"),
         ("lora.rank=4", "section lora excludes training.method=full"),
         (

@@ -1,5 +1,6 @@
 """Runs trainings without Ray, on data that is already packed."""
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -53,11 +54,12 @@ class Rows:
         self, plan: BatchOrder, micro: int, *, start: int = 0, rank: int = 0, world: int = 1
     ) -> Iterable[PackedBatch]:
         """Yields the micro-batches of one rank, from step `start` on."""
-        per_step = plan.global_batch_size // micro
+        per_step = math.ceil(plan.global_batch_size / micro)
         for step in range(start, plan.num_steps):
             for number in range(per_step):
                 if ((step - start) * per_step + number) % world == rank:
-                    epoch, sequences = find_sequences(plan, step, number * micro, micro)
+                    size = min(micro, plan.global_batch_size - number * micro)
+                    epoch, sequences = find_sequences(plan, step, number * micro, size)
                     yield replace(self.batch(sequences), step=step, eval_set=epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:

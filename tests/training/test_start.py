@@ -102,6 +102,17 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     assert read_files(job.run.path) == before
 
 
+@pytest.mark.parametrize("data", [{}, {"data.window_bytes": 2000}])
+def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_path: Path, data: dict[str, Any]) -> None:
+    write_rows(tmp_path / "rows.jsonl", "hello", 160)
+    job = start(data)
+    stored = load_config(TrainConfig, job.run.path / "config.yaml")
+    assert (stored.training.global_batch_size, stored.training.num_epochs, stored.data.packing) == (2, 3, False)
+    save(job, 1)
+    resumed = start(data, RESUME, {"cluster.num_workers": 3})
+    assert job.num_steps == resumed.num_steps == 240
+
+
 def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
     job = start(GRPO)
     job.run.rollouts.mkdir()

@@ -169,9 +169,9 @@ def test_a_sweep_ends_when_it_reaches_a_limit_of_the_budget(settings: dict[str, 
 
 def test_a_trial_with_invalid_settings_fails_with_a_reason(settings: dict[str, Any]) -> None:
     """The checks before the start use the ends of ranges: 2 and 4 are valid, 3 is not."""
-    space = {"training.global_batch_size": {"integers": [2, 4]}}
-    changes = {"space": space, "set": {"training.micro_batch_size": 2}, "budget": {"trials": 9}}
-    invalid = {"training.global_batch_size": 3}
+    space = {"fsdp.shard_size": {"integers": [2, 4]}}
+    changes = {"space": space, "set": {"training.strategy": "fsdp", "cluster.num_workers": 4}, "budget": {"trials": 9}}
+    invalid = {"fsdp.shard_size": 3}
     searches = {seed: Search(make_trial_configs(settings, seed=seed, **changes)) for seed in range(20)}
     seed = next(seed for seed, search in searches.items() if search.suggest(0, SweepState()) == invalid)
     controller = make_controller(settings, seed=seed, **changes)
@@ -179,7 +179,7 @@ def test_a_trial_with_invalid_settings_fails_with_a_reason(settings: dict[str, A
     failed = [trial for trial in controller.state.trials.values() if trial.state == "failed"]
     assert failed[0].number == 0
     assert len(started) + len(failed) == 9
-    assert "must be a multiple of micro_batch_size" in failed[0].reason
+    assert "does not divide cluster.num_workers" in failed[0].reason
     assert Path(
         finish_sweep(make_trial_configs(settings), controller.state, interrupted=False, started=0.0).results
     ).is_file()

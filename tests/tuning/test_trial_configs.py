@@ -148,9 +148,9 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
             "^trial with .* training.method=lorra: training.method='lorra' is not valid",
         ),
         (
-            {"resources.num_workers": 3},
+            {"resources.num_workers": 3, "set.training.strategy": "single"},
             ConfigError,
-            "^trial with .*, resources: training.global_batch_size=4 must be a multiple .* = 1 x 3",
+            "^trial with .*, resources: training.strategy=single excludes cluster.num_workers=3",
         ),
         (
             {"base.cluster.num_workers": 2, "resources.gpus_per_worker": 0.5},
@@ -183,9 +183,9 @@ def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any])
     """Also those that depend on another setting."""
     space = {
         "training.global_batch_size": {"choice": [*range(2, 20, 2)]},
-        "training.micro_batch_size": {"choice": [1, 2, 3], "when": {"training.global_batch_size": 8}},
+        "training.micro_batch_size": {"choice": [1, 2, 0], "when": {"training.global_batch_size": 8}},
     }
-    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_size=3: .*multiple"):
+    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_size=0: .*greater"):
         make_trial_configs({**settings, "space": space}).check()
 
 
@@ -193,13 +193,13 @@ def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
     grid = {
         "search": "grid",
         "space": {
-            "training.global_batch_size": {"choice": [1, 2, 3, 4]},
-            "training.micro_batch_size": {"choice": [1, 2]},
+            "schedule.warmup_steps": {"choice": [0, 1, 2, 3]},
+            "schedule.name": {"choice": ["linear", "inverse_sqrt"]},
         },
     }
-    with pytest.raises(ConfigError, match=r"global_batch_size=1 training.micro_batch_size=2: .*multiple"):
+    with pytest.raises(ConfigError, match=r"warmup_steps=0 schedule.name=inverse_sqrt: .*needs a warm-up"):
         make_trial_configs({**settings, **grid}).check()
-    grid["space"]["training.micro_batch_size"]["when"] = {"training.global_batch_size": [2, 4]}  # type: ignore[index]
+    grid["space"]["schedule.name"]["when"] = {"schedule.warmup_steps": [1, 3]}  # type: ignore[index]
     trial_configs = make_trial_configs({**settings, **grid})
     trial_configs.check()
     assert len(trial_configs.build_grid()) == 6

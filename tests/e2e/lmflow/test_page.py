@@ -128,7 +128,6 @@ def _together(item: str) -> list[str]:
         "objective.name=online_dpo": [REWARDS],
         "metrics.wandb.mode=offline": ["metrics.report_to=[wandb]"],
         "training.eval_interval_steps=50": ["data.eval=e"],
-        "training.micro_batch_size=4": ["training.global_batch_size=64"],
     }.get(item, [])
 
 

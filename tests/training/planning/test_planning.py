@@ -60,7 +60,7 @@ def make_plan(one_block: Path, write_dataset: Any, tmp_path: Path) -> Any:
             "model": {"path": str(one_block)},
             "data": {"train": str(data), "max_seq_len": 256, "loss_on": "all", "cache": False},
             "run": {"dir": str(tmp_path / "run")},
-            "training": {"global_batch_size": 1, "precision": "fp32"},
+            "training": {"global_batch_size": 1, "num_epochs": 1, "precision": "fp32"},
         }
         return raylm.plan(base, list(overrides), tokens_per_second=100.0, **options)
 
@@ -420,6 +420,14 @@ def test_state_that_one_rank_owns_is_planned_by_owner(plan_three_blocks: Any) ->
     assert adamw / 2 < single < adamw
     assert single / 2 <= rows["fsdp"].optimizer < 0.75 * single
     assert rows["deepspeed stage=3"].optimizer == rows["fsdp"].optimizer
+
+
+def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) -> None:
+    data = write_dataset([(f"Question {number}", "Yes") for number in range(160)])
+    automatic = ["training.global_batch_size=auto", "training.num_epochs=auto"]
+    plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
+    assert plan.steps == 240
+    assert "auto            training.global_batch_size=2 training.num_epochs=3 data.packing=false" in format_plan(plan)
 
 
 BATCH = ("training.global_batch_size=2",)

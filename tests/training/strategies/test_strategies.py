@@ -260,6 +260,19 @@ def test_copies_of_a_sharded_model_take_the_steps_of_one_process(
     _assert_same_run(tmp_path, lines, tmp_path / "whole", run_in_process(whole, ROWS))
 
 
+@pytest.mark.parametrize("strategy", [DDP, FSDP, _zero("stage=2"), _zero("stage=3")], ids="-".join)
+def test_a_step_can_be_too_small_for_the_workers_and_the_micro_batch(
+    pool: Ranks, tiny_model_dir: Path, tmp_path: Path, strategy: list[str]
+) -> None:
+    options = [*COMMON, "training.global_batch_size=1", "training.max_steps=3"]
+    config = make_config(
+        tiny_model_dir, tmp_path, *options, *strategy, "cluster.num_workers=2", "training.micro_batch_size=2"
+    )
+    lines = pool.run(2, train_rank, config, ROWS)[0]
+    whole = make_config(tiny_model_dir, tmp_path / "whole", *options)
+    _assert_same_run(tmp_path, lines, tmp_path / "whole", run_in_process(whole, ROWS))
+
+
 DROPOUT = ["lora", "lora.dropout=0.1"]
 INTERVALS = ["lisa", "lisa.num_active_layers=1", "lisa.interval_steps=4"]
 

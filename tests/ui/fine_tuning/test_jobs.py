@@ -31,9 +31,9 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
         job = api.create(file_id, suffix="../mine", seed=7, metadata={"team": "a"})
         assert (job.status, job.run, job.seed, job.fine_tuned_model) == ("queued", "mine-2", 7, None)
         assert job.method.supervised.hyperparameters.to_dict() == {
-            "batch_size": 4,
+            "batch_size": "auto",
             "learning_rate_multiplier": 1,
-            "n_epochs": 3,
+            "n_epochs": "auto",
         }
         (runner,) = find_processes(job.id)
         assert os.getsid(runner.pid) == runner.pid
@@ -104,6 +104,7 @@ def test_a_job_survives_a_pause_a_restart_and_the_deletion_of_its_file(tmp_path:
         job = api.wait_for(job.id, "succeeded")
         assert job.fine_tuned_model == "mine"
         assert job.finished_at
+        assert (job.hyperparameters.batch_size, job.hyperparameters.n_epochs) == (1, 10)
         assert job.trained_tokens > 400
         assert (tmp_path / "mine/adapter/adapter_config.json").is_file()
         events = [event.data for event in jobs.list_events(job.id, limit=100) if event.type == "metrics"]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.ui.fine_tuning.recipes import GLOBAL_BATCH_SIZE, MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings
+from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings
 
 
 def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
@@ -14,7 +14,6 @@ def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
     assert {example.model.path for example in examples} == MODEL_RECIPES.keys()
     for example in examples:
         of_the_job = {"model.path": example.model.path, "data.train": example.data.train[0].path, "run": example.run}
-        sizes = {"data.max_seq_len": MAX_SEQ_LEN, "training.global_batch_size": GLOBAL_BATCH_SIZE}
-        settings = {**of_the_job, **sizes, "training.num_epochs": 1, **build_recipe_settings(example.model.path, None)}
+        settings = {**of_the_job, "data.max_seq_len": MAX_SEQ_LEN, **build_recipe_settings(example.model.path, None)}
         config = load_config(TrainConfig, settings)
         assert config.flatten_changed_settings() == example.flatten_changed_settings()

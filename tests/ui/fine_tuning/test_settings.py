@@ -37,17 +37,16 @@ def refuse(api: Api, file_id: str, **fields: Any) -> str:
 
 
 @pytest.mark.parametrize(
-    ("num_rows", "fields", "expected"),
+    ("fields", "expected"),
     [
-        (100, {}, (False, 4, 3)),  # 75 steps. Packed with the defaults of `raylm train`, it would be one
-        (10, {}, (False, 1, 6)),
-        (600, {}, (True, 3, 3)),
-        (600, {"hyperparameters": {"batch_size": 16, "n_epochs": 2}}, (False, 16, 2)),
-        (10, {"max_steps": 500, "hyperparameters": {"n_epochs": "auto"}}, (False, 1, None)),
+        ({}, (None, "auto", "auto")),
+        ({"hyperparameters": {"batch_size": 16, "n_epochs": 2}}, (False, 16, 2)),
     ],
 )
-def test_auto_gives_enough_steps(api: Api, num_rows: int, fields: dict[str, Any], expected: tuple[Any, ...]) -> None:
-    settings = check(api, make_chats(num_rows), **fields).settings
+def test_a_batch_size_counts_rows_and_auto_is_left_to_the_run(
+    api: Api, fields: dict[str, Any], expected: tuple[Any, ...]
+) -> None:
+    settings = check(api, make_chats(10), **fields).settings
     keys = ("data.packing", "training.global_batch_size", "training.num_epochs")
     assert tuple(map(settings.get, keys)) == expected
 
