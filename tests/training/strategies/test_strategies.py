@@ -264,7 +264,7 @@ def test_copies_of_a_sharded_model_take_the_steps_of_one_process(
 def test_a_step_can_be_too_small_for_the_workers_and_the_micro_batch(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, strategy: list[str]
 ) -> None:
-    options = [*COMMON, "training.global_batch_size=1", "training.max_steps=3"]
+    options = [*COMMON, "training.global_batch_size=1", "training.max_steps=8"]
     config = make_config(
         tiny_model_dir, tmp_path, *options, *strategy, "cluster.num_workers=2", "training.micro_batch_size=2"
     )
