@@ -49,8 +49,6 @@ class SourceConfig(BaseConfig):
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
     next epoch."""
-    template: str | None = None
-    """Chat template for this dataset, in place of `data.template`."""
     config: str | None = None
     """Configuration (subset) of a hub dataset."""
     split: str = "train"

@@ -26,7 +26,7 @@ class GenerateConfig(ActorPlacementConfig):
     """Prompts, each as one user message."""
     data: Sources = ()
     """Datasets with prompts, in the form of `data.train`: a path, or a list of paths and mappings with `path`,
-    `format`, `columns`, `template`, …"""
+    `format`, `columns`, `split`, …"""
     output: Location = "generations.jsonl"
     """File that ends with .jsonl or .jsonl.gz. It gets one object per row, in the order of the input."""
     system: str | None = None

@@ -62,7 +62,7 @@ def run_generative_task(
         raise DataError(f"task {name}", f"no row could be scored: {stored[0]['error']}")
     completions = {row["id"]: _apply_stop_strings(row, task.stop) for row in stored}
     if task.rewards:
-        markers = _load_reasoning_markers(config, model, task)
+        markers = _load_reasoning_markers(config, model)
         return score_with_rewards(
             config, task, questions, [completions[question.id] for question in questions], markers
         )
@@ -129,7 +129,7 @@ def _generate(
     text = "".join(f"{json.dumps(row)}\n" for row in rows)
     if not input_file.is_file() or input_file.read_text() != text:  # the time of a file is part of a run's fingerprint
         write_atomically(input_file, text)
-    template = (task.data.template or config.template) if task.chat else PLAIN
+    template = config.template if task.chat else PLAIN
     generate_config = GenerateConfig(
         model=model,
         data=str(input_file),
@@ -161,13 +161,12 @@ def _apply_stop_strings(row: Line, stop: Sequence[str]) -> Line:
     return {**row, "final_answer": kept, "full_completion": reasoning + kept, "finish_reason": "stop"}
 
 
-def _load_reasoning_markers(config: EvaluateConfig, model: str, task: TaskConfig) -> tuple[ReasoningMarkers, ...]:
+def _load_reasoning_markers(config: EvaluateConfig, model: str) -> tuple[ReasoningMarkers, ...]:
     """Returns the markers of thinking in the templates of a model. The template of a server is unknown."""
     if is_server_url(model):
         return ()
     tokenizer = load_tokenizer(resolve_model_folder(find_exported_model(model)))
-    settings = {task.data.template or config.template} - {PLAIN}
-    return find_reasoning_markers(settings, tokenizer, model, config.chat_template_kwargs)
+    return find_reasoning_markers(config.template, tokenizer, model, config.chat_template_kwargs)
 
 
 def score_with_rewards(

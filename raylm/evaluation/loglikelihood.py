@@ -120,7 +120,7 @@ class LoglikelihoodScorer(ABC):
         needs_chat: whether a task needs the chat template.
         text_only: whether to reject rows with images.
         """
-        from raylm.data.templates.resolve import find_reasoning_markers, load_chat_template
+        from raylm.data.templates.resolve import AUTO, find_reasoning_markers, load_chat_template
         from raylm.data.tokenization.row_renderer import detect_added_bos
         from raylm.data.tokenization.source import build_row_tokenizer
 
@@ -132,7 +132,7 @@ class LoglikelihoodScorer(ABC):
             self._template = load_chat_template(
                 config.template, self._tokenizer, source.name, config.chat_template_kwargs
             )
-        markers = find_reasoning_markers([], self._tokenizer, source.name, config.chat_template_kwargs)
+        markers = find_reasoning_markers(AUTO, self._tokenizer, source.name, config.chat_template_kwargs)
         self._completion_reader = CompletionReader(self._tokenizer, markers)
         self._max_seq_len = max_seq_len
         data = DataConfig(

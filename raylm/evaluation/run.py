@@ -66,7 +66,7 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.models.template_defaults import read_default_system
-from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
+from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
@@ -344,8 +344,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
     if is_server_url(model) and not job.is_generative:
         relevant_settings.add("tokenizer")
     fingerprint["settings"] |= config.model_dump(mode="json", include=relevant_settings)
-    if templates := fingerprint_templates([config.template]):
-        fingerprint["settings"]["file of template"] = templates
+    if template := fingerprint_template(config.template):
+        fingerprint["settings"]["file of template"] = template
     del fingerprint["unknown"]
     # All rows have been read, so they can stand for files whose version may be unknown.
     if not job.files or any(get_scheme(file.path) for file in job.files):

@@ -45,8 +45,6 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
                 raise ConfigError(name, "applies only to the URL of a server.", "Remove it.")
         return
     check_request_options(config.request_options, "request_options")
-    if any(task.data.template not in (None, "auto") for task in generative_tasks):
-        changed.append("template")
     unused = dict.fromkeys(_LOCAL_SETTINGS, "a server")
     if generative_tasks:
         unused |= dict.fromkeys(_PROMPT_SETTINGS, "generative tasks on a server")

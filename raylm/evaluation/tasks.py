@@ -143,7 +143,7 @@ def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConf
 def _replace_data_path(task: TaskConfig, path: Path) -> TaskConfig:
     if (get_scheme(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
         return task
-    return task.model_copy(update={"data": SourceConfig(path=str(path), template=task.data.template)})
+    return task.model_copy(update={"data": SourceConfig(path=str(path))})
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,9 +208,15 @@ def build_dataset_questions(
     questions = []
     for row in rows:
         file = files[row.file]
-        template = file.template or config.template
         parser = PromptParser(
-            file.format, file.columns, template, config.role_map, config.system, "last", accepts_images=True, file=file
+            file.format,
+            file.columns,
+            config.template,
+            config.role_map,
+            config.system,
+            "last",
+            accepts_images=True,
+            file=file,
         )
         try:
             if row.raw.text is None:

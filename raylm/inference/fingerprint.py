@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from raylm.config.base import BaseConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
-from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_templates
+from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
@@ -63,8 +63,8 @@ def fingerprint_inference(
     settings["files of the model"] = [versions[path] or path for path in models]
     if engine_files := fingerprint_engine_files(engine):
         settings["files of the engine"] = engine_files
-    if templates := fingerprint_templates([settings.get("template"), *(file.template for file in files)]):
-        settings["files of the templates"] = templates
+    if template := fingerprint_template(settings.get("template", "")):
+        settings["template file"] = template
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
     file_versions = {}

@@ -37,7 +37,7 @@ from raylm.inference.batches import (
     split_into_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.generate_stage import PROMPTS, GenerateStage, collect_templates
+from raylm.inference.generate_stage import PROMPTS, GenerateStage
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
@@ -113,7 +113,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     check_hub_weights(folder, config.engine)
-    _check_templates(config, folder, files)
+    _check_template(config, folder)
     if config.adapter is not None:
         config = config.model_copy(update={"adapter": str(Path(config.adapter).expanduser().absolute())})
         check_vllm_lora_support(folder, config.engine)
@@ -161,18 +161,17 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another.")
 
 
-def _check_templates(config: GenerateConfig, folder: str, files: Sequence[SourceFile]) -> None:
+def _check_template(config: GenerateConfig, folder: str) -> None:
     """Raises DataError for an unknown template, and ModelError if the model's own is needed but missing."""
     tokenizer = load_tokenizer(folder)
-    for name in sorted(collect_templates(config, files)):
-        if name == AUTO and not tokenizer.chat_template:
-            raise ModelError(
-                config.model,
-                "its tokenizer has no chat template.",
-                "Use a chat model, set a template, or continue plain text with template=none.",
-            )
-        if name not in (AUTO, PLAIN):
-            read_template(name)
+    if config.template == AUTO and not tokenizer.chat_template:
+        raise ModelError(
+            config.model,
+            "its tokenizer has no chat template.",
+            "Use a chat model, set a template, or continue plain text with template=none.",
+        )
+    if config.template not in (AUTO, PLAIN):
+        read_template(config.template)
 
 
 def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog) -> float | None:

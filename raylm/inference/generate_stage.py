@@ -23,7 +23,7 @@ from raylm.data.sources.copies import strip_digest
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
-from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
+from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.engine_loop import EngineLoop, RequestRefusedError
 from raylm.engines.speculative import make_speculation_options
@@ -135,11 +135,8 @@ class BatchGenerator:
         except RequestRefusedError as error:
             where = "structured_outputs" if config.structured_outputs else "sampling"
             raise ConfigError(where, f"vLLM refuses it: {error}") from None
-        names = collect_templates(config, files)
-        self._encoders = {
-            name: PromptEncoder(tokenizer, config.model, name, config.chat_template_kwargs) for name in names
-        }
-        markers = find_reasoning_markers(sorted(names - {PLAIN}), tokenizer, config.model, config.chat_template_kwargs)
+        self._encoder = PromptEncoder(tokenizer, config.model, config.template, config.chat_template_kwargs)
+        markers = find_reasoning_markers(config.template, tokenizer, config.model, config.chat_template_kwargs)
         self._completion_reader = CompletionReader(tokenizer, markers)
         self._parsers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
         self._parsers[PROMPTS] = build_prompt_parser(config, None)
@@ -224,13 +221,12 @@ class BatchGenerator:
         prompt = row.prompt
         assert prompt is not None
         source_file = None if file == PROMPTS else self._files[file]
-        encoder = self._encoders[get_file_template(self._config, source_file)]
         try:
             with self._tokenizer_lock:
                 if prompt.text is not None:
-                    ids = encoder.encode_text(prompt.text)
+                    ids = self._encoder.encode_text(prompt.text)
                 else:
-                    ids = encoder.encode_conversation(
+                    ids = self._encoder.encode_conversation(
                         {
                             "messages": row.history,
                             "tools": list(prompt.tools),
@@ -256,7 +252,7 @@ class BatchGenerator:
             return None
         # The first turn gets the same seed as without further turns.
         key = f"{row.seed_key}#{len(row.outputs)}" if row.outputs else row.seed_key
-        return self._engine.submit(ids, make_sampling_params(self._config, key, encoder.stop_token_ids), images)
+        return self._engine.submit(ids, make_sampling_params(self._config, key, self._encoder.stop_token_ids), images)
 
     def _collect(self, row: _PendingRow, future: "Future[RequestOutput] | None") -> bool:
         """Waits for a completion and adds it to the row. Returns True if the row needs another one."""
@@ -354,27 +350,12 @@ class BatchGenerator:
         }
 
 
-def collect_templates(config: GenerateConfig, files: Sequence[SourceFile]) -> set[str]:
-    """Returns the templates of all files and of `config.prompts`."""
-    templates = {get_file_template(config, file) for file in files}
-    if config.prompts:
-        templates.add(config.template)
-    return templates
-
-
-def get_file_template(config: GenerateConfig, file: SourceFile | None) -> str:
-    """Returns the template of a file, or of `config.prompts` if `file` is None."""
-    if file and file.template:
-        return file.template
-    return config.template
-
-
 def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> PromptParser:
     """Returns the parser for the rows of a file, or of `config.prompts` if `file` is None."""
     return PromptParser(
         format=file.format if file else "text",
         columns=file.columns if file else {},
-        template=get_file_template(config, file),
+        template=config.template,
         role_map=config.role_map,
         system=config.system,
         turns=config.turns,

@@ -33,7 +33,7 @@ from pyarrow import feather
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
-from raylm.data.tokenization.prompts import collect_reasoning_markers
+from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import CheckpointError
 from raylm.objectives.load import locate_tokenizer
@@ -140,7 +140,9 @@ class RolloutCollector:
         if engines:
             tokenizer = locate_tokenizer(config.model).load()
             self._engines = EnginePool(engines)
-            markers = collect_reasoning_markers(tokenizer, config.model.path, config.data)
+            markers = find_reasoning_markers(
+                config.data.template, tokenizer, config.model.path, config.data.template_options
+            )
             self._rewards = CombinedRewards(
                 config.rollout.inherit_nodes(config.cluster), markers, run_dir=folder.parent
             )

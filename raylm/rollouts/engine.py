@@ -14,7 +14,8 @@ from raylm.config.engine import count_engine_gpus
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.data.tokenization.prompts import collect_end_token_ids, collect_reasoning_markers
+from raylm.data.templates.resolve import find_reasoning_markers
+from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.vllm_engine import (
     derive_seed,
     load_engine,
@@ -258,7 +259,8 @@ class RolloutEngine:
 
     @cached_property
     def _reader(self) -> CompletionReader:
-        markers = collect_reasoning_markers(self._tokenizer, self._config.model.path, self._config.data)
+        data = self._config.data
+        markers = find_reasoning_markers(data.template, self._tokenizer, self._config.model.path, data.template_options)
         return CompletionReader(self._tokenizer, markers)
 
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:

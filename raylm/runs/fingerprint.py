@@ -82,10 +82,10 @@ def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
     return fingerprint_rows(content)
 
 
-def fingerprint_templates(settings: Sequence[str | None]) -> list[str]:
-    """Returns the fingerprints of the templates that are YAML files. settings: values of `template`."""
-    paths = [os.path.expanduser(name) for name in settings if name and name.endswith((".yaml", ".yml"))]
-    return [fingerprint_content(File(path)) for path in paths if os.path.isfile(path)]
+def fingerprint_template(setting: str) -> str | None:
+    """Returns the fingerprint of a `template` setting that names a YAML file, and None for any other template."""
+    path = os.path.expanduser(setting)
+    return fingerprint_content(File(path)) if path.endswith((".yaml", ".yml")) and os.path.isfile(path) else None
 
 
 def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:

@@ -285,8 +285,7 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     """Raises RunDirError if the start of the run would delete its base model, adapter or data."""
     sources = [*config.data.train, *config.data.eval]
     inputs: list[str | None] = [config.model.path, config.data.template]
-    for source in sources:
-        inputs += [source.path, source.template]
+    inputs += [source.path for source in sources]
     inputs.append(config.lora_or_default.adapter)
     if config.rollout:
         inputs.append(config.rollout.replay)

@@ -61,8 +61,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
         if resolve_template_and_parser(tokenizer, config.data)[1] is None:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
-    for dataset_files in (resolved.train_files, resolved.eval_files):
-        build_row_tokenizer(dataset_files, config.data, source, tokenizer)
+    build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
     if config.data.chat_template_kwargs:
         template = load_chat_template(config.data.template, tokenizer, model.path)
         for name in config.data.chat_template_kwargs.keys() - template.variables:

@@ -8,7 +8,6 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import asdict
 from datetime import date
-from pathlib import Path
 from typing import Any
 
 from raylm.config.base import map_texts
@@ -18,7 +17,7 @@ from raylm.data.cache import compute_key
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, WINDOWS
-from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_templates
+from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_template
 from raylm.utils.imports import remove_fingerprint
 from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
@@ -65,13 +64,11 @@ def compute_run_fingerprint(config: TrainConfig, dataset: WindowedDataset, table
     fingerprint = compute_settings_fingerprint(config)
     if len(dataset.windows) > 1:
         sources = config.data.train
-        layouts = [
-            (source.format, source.columns, source.template and Path(source.template).name) for source in sources
-        ]
+        layouts = [(source.format, source.columns) for source in sources]
         mappings = compute_key(layouts, config.data.role_map, config.data.chat_template_kwargs)
         fingerprint[WINDOWS] = {
             **{name: getattr(config.data, name) for name in _WINDOW_SETTINGS},
-            "format, columns, role_map, templates": mappings,
+            "format, columns, role_map, chat_template_kwargs": mappings,
             "pieces": compute_key([dataset.digest_source(index) for index in range(len(sources))]),
         }
     return fingerprint | {ROWS: rows.hexdigest(), TOKENS: table.compute_digest()}
@@ -85,7 +82,6 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         **{key: value for key, value in asdict(config.objective.settings).items() if key != "teacher"},
         "adapter of the reference model": fingerprint_reference_adapter(config),
     }
-    templates = [config.data.template, *(source.template for source in config.data.train)]
     teacher = config.objective.teacher
     needs_base = bool(config.method.merges or config.training.freeze or config.objective.name != "sft")
     fingerprint = dict(hide_secrets(config.model_dump(mode="json", include=_SETTINGS)))
@@ -97,7 +93,7 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
     if teacher:
         teacher = fingerprint_content(Model(teacher, config.objective.teacher_revision, "sample"))
     fingerprint |= {
-        "data.template (its content)": fingerprint_templates(templates),
+        "data.template (its content)": fingerprint_template(config.data.template),
         "data.train (weights)": [source.weight for source in config.data.train],
         "training.freeze": list(config.training.freeze) or None,
         "objective": objective if config.objective.name != "sft" else {"name": "sft"},

@@ -174,8 +174,7 @@ def _make_source_absolute(source: SourceConfig) -> SourceConfig:
     is_local = not get_scheme(path) and (local.exists() or any(sign in path for sign in "*?["))
     if is_local:
         path = os.path.abspath(local)
-    template = source.template and _make_yaml_absolute(source.template)
-    return source.model_copy(update={"path": path, "template": template})
+    return source.model_copy(update={"path": path})
 
 
 def _pin_commits(config: TrainConfig) -> TrainConfig:

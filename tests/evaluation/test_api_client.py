@@ -192,11 +192,6 @@ def test_settings_that_a_server_cannot_use_are_refused(
     assert not script.requests
 
 
-def test_the_template_of_a_task_is_refused(script: Script, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"^template: "):
-        raylm.evaluate(sums(script, tmp_path, data={"path": "sums.jsonl", "template": "chatml"}))
-
-
 def test_a_tool_call_is_part_of_the_completion(script: Script, tmp_path: Path) -> None:
     call = {"id": "1", "type": "function", "function": {"name": "add", "arguments": '{"a":2}'}}
     script.reply = lambda text: answer(None, "tool_calls", tool_calls=[call])

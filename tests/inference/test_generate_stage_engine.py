@@ -221,7 +221,7 @@ def test_plain_text_and_other_templates(generate: Any, tokenizer: Any) -> None:
     assert plain["prompt"] == "hello world"
     assert plain["prompt_tokens"] == len(tokenizer("hello world")["input_ids"])
     (chat, refused) = generate(
-        [{"q": "hello"}, {"q": "yes", "r": 1}], source={"columns": {"question": "q"}, "template": "### {input_text}:"}
+        [{"q": "hello"}, {"q": "yes", "r": 1}], source={"columns": {"question": "q"}}, template="### {input_text}:"
     )
     assert chat["prompt_tokens"] == len(tokenizer("### hello:")["input_ids"])
     assert refused["messages"][0]["content"] == "yes"

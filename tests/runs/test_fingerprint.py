@@ -74,12 +74,10 @@ HELPER = "identity_helper.py"
 FUNCTION = "identity_code.py:run"
 HUB = "hub/models--org--tiny/refs/main"
 GRPO = {"objective.name": "grpo", "rollout.rewards": "second"}
-WITH_TEMPLATE = [{"path": "rows.jsonl", "template": "template.yaml"}]
 ROWS = [
     Row("train", "model.path", "model", WEIGHTS, {"training.method": "lora"}),
     Row("train", "model.path", "org/tiny", HUB, {"training.method": "lora"}),
     Row("train", "data.train", "rows.json*", "rows.jsonl"),
-    Row("train", "data.train", WITH_TEMPLATE, "template.yaml"),
     Row("train", "data.eval", "other.jsonl", "other.jsonl"),
     Row("train", "data.template", "template.yaml", "template.yaml"),
     Row("train", "training.callbacks", ["identity_code.py:Hook"], HELPER),
@@ -111,7 +109,6 @@ ROWS = [
     Row("generate", "model", "org/tiny", HUB),
     Row("generate", "adapter", "adapters/polite", ADAPTER),
     Row("generate", "data", "rows.json*", "rows.jsonl"),
-    Row("generate", "data", WITH_TEMPLATE, "template.yaml"),
     Row("generate", "template", "template.yaml", "template.yaml"),
     Row("generate", "engine", {"tokenizer": "second"}, "second/tokenizer_config.json"),
     Row("score", "model", "second", SECOND),

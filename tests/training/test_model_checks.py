@@ -200,8 +200,6 @@ def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None
     assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train="rows.jsonl")) == [IM_END]
     tokenizer.chat_template = None
     assert collect_end_token_ids(tokenizer, "tiny", DataConfig(train="rows.jsonl", template="chatml")) == [IM_END]
-    section = DataConfig.model_validate({"train": [{"path": "a.json", "template": "chatml"}]})
-    assert collect_end_token_ids(tokenizer, "tiny", section) == [IM_END]
 
 
 def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Path) -> None:

@@ -38,7 +38,7 @@ class SourceFile:
     """A file of a dataset.
 
     source: index of the dataset in the configuration.
-    format, columns, weight, template: settings of the dataset.
+    format, columns, weight: settings of the dataset.
     dataset: all its settings, for advice; None for rows that are not read from a file.
     """
 
@@ -47,7 +47,6 @@ class SourceFile:
     format: str = "auto"
     columns: Columns = field(default_factory=dict)
     weight: float = 1.0
-    template: str | None = None
     options: ReadOptions = field(default_factory=ReadOptions)
     dataset: SourceConfig | None = field(default=None, compare=False)
 
@@ -73,9 +72,7 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
         check_format(source.format, format_path(source.path))
         options = ReadOptions(source.config, source.split, source.revision, source.streaming)
         for path in _list_paths(source.path, setting):
-            file = SourceFile(
-                path, number, source.format, source.columns, source.weight, source.template, options, source
-            )
+            file = SourceFile(path, number, source.format, source.columns, source.weight, options, source)
             files.append(file)
     seen: set[tuple[str, ReadOptions | None]] = set()
     for file in files:

@@ -4,7 +4,7 @@ import contextlib
 import json
 import logging
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -72,16 +72,15 @@ def load_chat_template(
 
 
 def find_reasoning_markers(
-    settings: Iterable[str],
+    setting: str,
     tokenizer: "PreTrainedTokenizerBase",
     name: str,
     options: Mapping[str, Any] = MappingProxyType({}),
 ) -> tuple[ReasoningMarkers, ...]:
-    """Returns the markers of thinking in the templates of `data.template` settings, and in the tokenizer's own one,
+    """Returns the markers of thinking in the template of a `data.template` setting, and in the tokenizer's own one,
     because a model keeps its markers with other prompts. Arguments and errors: see `load_chat_template`."""
-    presets = [setting for setting in dict.fromkeys(settings) if setting != AUTO]
     markers: list[ReasoningMarkers] = []
-    for setting in presets:
+    if setting not in (AUTO, PLAIN):
         markers += ChatTemplate(
             tokenizer, f"the template {setting}", read_template(setting).to_jinja()
         ).reasoning_markers

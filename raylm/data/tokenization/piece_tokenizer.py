@@ -23,7 +23,7 @@ from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer, load_templates
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer, load_template
 from raylm.utils.cluster import set_default_variables, stream_tasks
 
 if TYPE_CHECKING:
@@ -60,21 +60,17 @@ class TokenizerSettings:
     def compute_keys(self, tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
         """Returns for each file a digest of all that determines its tokens, except its content. The digest does not
         depend on the path of the file, its weight, or the other files."""
-        templates = load_templates(self.files, self.config, self.source, tokenizer)
-        texts = {id(template): template.to_jinja() if template else "" for template in templates}
+        template = load_template(self.config, self.source, tokenizer)
+        text = template.to_jinja() if template else ""
+        date = self.config.date if "strftime_now" in text else None
         vocabulary = compute_key(
             tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
         )
         options = self.config.model_dump(
             include={"max_seq_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
         )
-        keys = []
-        for file, template in zip(self.files, templates, strict=True):
-            text = texts[id(template)]
-            date = self.config.date if "strftime_now" in text else None
-            layout = (file.format, file.columns, file.template)
-            keys.append(compute_key(TOKENS_VERSION, vocabulary, text, date, options, layout))
-        return tuple(keys)
+        shared = (TOKENS_VERSION, vocabulary, text, date, options)
+        return tuple(compute_key(*shared, file.format, file.columns) for file in self.files)
 
 
 @dataclass(frozen=True, slots=True)

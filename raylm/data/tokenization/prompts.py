@@ -18,8 +18,7 @@ from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import ReasoningMarkers
-from raylm.data.templates.resolve import AUTO, PLAIN, find_reasoning_markers, load_chat_template
+from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
 from raylm.data.tokenization.source import TokenizerSource
@@ -52,14 +51,14 @@ class PromptReader:
 
         Raises DataError and ModelError if a template is not supported.
         """
-        names = [file.template or config.template for file in files]
         if tokenizer is None:
             tokenizer = source.load()
-        encoders = _build_encoders(names, tokenizer, source.name, config)
-        self._encoders = [encoders[name] for name in names]
+        self._encoder = PromptEncoder(tokenizer, source.name, config.template, config.template_options)
         self._parsers = [
-            PromptParser(file.format, file.columns, name, config.role_map, config.system, "last", file=file, use=use)
-            for file, name in zip(files, names, strict=True)
+            PromptParser(
+                file.format, file.columns, config.template, config.role_map, config.system, "last", file=file, use=use
+            )
+            for file in files
         ]
         self._files = files
         self._max_tokens = max_tokens
@@ -119,9 +118,9 @@ class PromptReader:
         prompt = parser.build_prompt(row, row_format)
         messages = [dict(message) for message in prompt.messages]
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
-        if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
+        if isinstance(row.get("prompt"), str) and self._encoder.is_rendered(row["prompt"]):
             raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
-        ids = self._encoders[file].encode_conversation({"messages": messages, **options})
+        ids = self._encoder.encode_conversation({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
@@ -148,27 +147,8 @@ def serialize_reward_arguments(
 
 
 def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
-    """Returns the control tokens that end an assistant turn with the templates of the datasets, or with
-    `data.template`, which agents use. name: name of the model."""
-    settings = {config.template, *(source.template for source in (*config.train, *config.eval) if source.template)}
-    settings.discard(PLAIN)
-    if not tokenizer.chat_template:
-        settings.discard(AUTO)
-    templates = [load_chat_template(setting, tokenizer, name, config.template_options) for setting in settings]
-    return sorted(
-        {tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.get_end_tokens()}
-    )
-
-
-def collect_reasoning_markers(
-    tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig
-) -> tuple[ReasoningMarkers, ...]:
-    """Returns the markers of reasoning in completions of the prompts. name: name of the model."""
-    settings = [config.template, *(source.template for source in (*config.train, *config.eval) if source.template)]
-    return find_reasoning_markers(settings, tokenizer, name, config.template_options)
-
-
-def _build_encoders(
-    names: Sequence[str], tokenizer: "PreTrainedTokenizerBase", model: str, config: DataConfig
-) -> dict[str, PromptEncoder]:
-    return {name: PromptEncoder(tokenizer, model, name, config.template_options) for name in dict.fromkeys(names)}
+    """Returns the control tokens that end an assistant turn with `data.template`. name: name of the model."""
+    if config.template == PLAIN or (config.template == AUTO and not tokenizer.chat_template):
+        return []
+    template = load_chat_template(config.template, tokenizer, name, config.template_options)
+    return sorted({tokenizer.convert_tokens_to_ids(token) for token in template.get_end_tokens()})

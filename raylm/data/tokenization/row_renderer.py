@@ -40,22 +40,22 @@ class RenderedRow:
 
 
 class RowRenderer:
-    """Renders conversations and texts with the chat template of their file."""
+    """Renders conversations and texts with a chat template."""
 
     def __init__(
         self,
         tokenizer: "PreTrainedTokenizerBase",
         config: DataConfig,
         files: Sequence[SourceFile],
-        templates: Sequence[ChatTemplate | None],
+        template: ChatTemplate | None,
         images: ImageTokenExpander,
     ) -> None:
         """files: the argument `file` of the methods is an index of this list.
-        templates: template of each file; None if the model has none, so that only plain text can be used.
+        template: None if the model has none, so that only plain text can be used.
         """
         self._config = config
         self._files = files
-        self._templates = templates
+        self._template = template
         self._images = images
         self._written = WrittenTokens(tokenizer)
         self._bos = detect_added_bos(tokenizer)
@@ -69,7 +69,7 @@ class RowRenderer:
 
     def render_row(self, conversations: RowConversations, file: int) -> RenderedRow:
         """Renders all conversations of a dataset row, with the system prompt of `data.system`. Raises RowProblem."""
-        rows = tuple(self._add_system_prompt(row, file) for row in conversations.rows)
+        rows = tuple(self._add_system_prompt(row) for row in conversations.rows)
         return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
 
     def render(self, row: ParsedRow, file: int) -> Rendering:
@@ -79,9 +79,9 @@ class RowRenderer:
         """
         if row.kind != "tokens" and not row.has_images:
             self._images.check_marks(row.value, row.ignored_columns)
-        template = self._templates[file]
+        template = self._template
         end_tokens = template.get_end_tokens() if template else []
-        if segments := self._split_rendered_prompt(row, file):
+        if segments := self._split_rendered_prompt(row):
             return self._render_chat_text(segments, end_tokens)
         if row.kind in ("conversation", "image_text"):
             rendering = self.render_conversation(row.fields, file)
@@ -101,7 +101,7 @@ class RowRenderer:
 
     def render_conversation(self, conversation: Mapping[str, Any], file: int) -> Rendering:
         """Applies the chat template to a conversation, and sets the loss flags. Raises RowProblem."""
-        template = self._templates[file]
+        template = self._template
         if template is None:
             raise RowProblem(
                 "is a conversation, and the tokenizer has no chat template.", "Set data.template to a preset."
@@ -126,7 +126,7 @@ class RowRenderer:
             dropped = _NO_END
         return Rendering(sequences, dropped)
 
-    def _add_system_prompt(self, row: ParsedRow, file: int) -> ParsedRow:
+    def _add_system_prompt(self, row: ParsedRow) -> ParsedRow:
         """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""
         system = self._config.system
         if (
@@ -135,7 +135,7 @@ class RowRenderer:
             or row.fields["messages"][0]["role"] == "system"
         ):
             return row
-        if self._split_rendered_prompt(row, file):
+        if self._split_rendered_prompt(row):
             return row
         messages = [{"role": "system", "content": system}, *row.fields["messages"]]
         return replace(row, value={**row.fields, "messages": messages})
@@ -159,13 +159,13 @@ class RowRenderer:
             dropped = _FOREIGN_MARKUP
         return Rendering([restore_tokens(segments, replaced)], dropped)
 
-    def _split_rendered_prompt(self, row: ParsedRow, file: int) -> list[Segment]:
+    def _split_rendered_prompt(self, row: ParsedRow) -> list[Segment]:
         """Returns prompt and completion of a row whose prompt is a text that already has the chat template.
 
         Returns no segments for other rows. Messages never count as rendered, because the users of a server can write
         them.
         """
-        template = self._templates[file]
+        template = self._template
         if template is None:
             return []
         if row.kind == "text2text":

@@ -86,18 +86,18 @@ class _TokenizedRow:
 
 
 class RowTokenizer:
-    """Converts the text of a row to tokens, with a tokenizer, templates and the settings of `data`."""
+    """Converts the text of a row to tokens, with a tokenizer, a template and the settings of `data`."""
 
     def __init__(
         self,
         tokenizer: "PreTrainedTokenizerBase",
         config: DataConfig,
         files: Sequence[SourceFile],
-        templates: Sequence[ChatTemplate | None],
+        template: ChatTemplate | None,
         load_processor: "Callable[[], ProcessorMixin] | None" = None,
     ) -> None:
         """files: the `file` of a row is an index of this list.
-        templates: template of each file; None if the model has none, so that only plain text can be used.
+        template: None if the model has none, so that only plain text can be used.
         load_processor: loads the processor of a vision-language model. Without it, rows with images are rejected.
         """
         self._config = config
@@ -105,7 +105,7 @@ class RowTokenizer:
         self._encoder = Encoder(tokenizer)
         self._vocab_size = len(tokenizer)
         self._images = ImageTokenExpander(load_processor, allow_paths=config.allow_image_paths)
-        self.renderer = RowRenderer(tokenizer, config, files, templates, self._images)
+        self.renderer = RowRenderer(tokenizer, config, files, template, self._images)
 
     @property
     def num_rows_with_images(self) -> int:

@@ -1,4 +1,4 @@
-"""Loads the tokenizer and the chat templates with which the rows of dataset files are tokenized."""
+"""Loads the tokenizer and the chat template with which the rows of dataset files are tokenized."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -59,20 +59,13 @@ def build_row_tokenizer(
     if tokenizer is None:
         tokenizer = source.load()
     processor_loader = None if text_only else source.load_processor
-    return RowTokenizer(tokenizer, config, files, load_templates(files, config, source, tokenizer), processor_loader)
+    return RowTokenizer(tokenizer, config, files, load_template(config, source, tokenizer), processor_loader)
 
 
-def load_templates(
-    files: Sequence[SourceFile], config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
-) -> list[ChatTemplate | None]:
-    """Returns the template of each file."""
-    names = [file.template or config.template for file in files]
-    templates: dict[str, ChatTemplate | None] = {}
-    for name in set(names):
-        try:
-            templates[name] = load_chat_template(name, tokenizer, source.name, config.template_options)
-        except ModelError:
-            if name != AUTO:
-                raise
-            templates[name] = None  # plain text needs no template; conversations are rejected one by one
-    return [templates[name] for name in names]
+def load_template(
+    config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
+) -> ChatTemplate | None:
+    """Returns the chat template, or None if the model has none. Plain text can still be trained without one."""
+    if config.template == AUTO and not tokenizer.chat_template:
+        return None
+    return load_chat_template(config.template, tokenizer, source.name, config.template_options)

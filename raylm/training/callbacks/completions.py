@@ -10,7 +10,7 @@ import numpy as np
 from raylm.data.batching.batch import PackedBatch
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.templates.reasoning import CompletionReader
-from raylm.data.templates.resolve import find_reasoning_markers
+from raylm.data.templates.resolve import AUTO, find_reasoning_markers
 from raylm.errors import first_line
 from raylm.models.greedy import generate_greedy_completions, split_last_turn
 from raylm.objectives.load import locate_tokenizer
@@ -49,7 +49,7 @@ class SampleCompletions(Callback):
         run.heartbeat("generates sample completions")
         module = run.strategy.module
         tokenizer = locate_tokenizer(run.config.model).load()
-        reader = CompletionReader(tokenizer, find_reasoning_markers([], tokenizer, run.config.model.path))
+        reader = CompletionReader(tokenizer, find_reasoning_markers(AUTO, tokenizer, run.config.model.path))
         rows = itertools.islice(_split_conversations(self._batches()), _NUM_SAMPLES)
         module.eval()
         try:

@@ -88,7 +88,7 @@ def read(tokenizer: Any, written: str, setting: str = "auto", stop: str = "") ->
     prompt = load_chat_template(setting, tokenizer, "m").render_prompt({"messages": [user("2 + 2?")]})
     prompt_ids, ids = tokenizer([prompt, written])["input_ids"]
     text = tokenizer.decode(ids, skip_special_tokens=True).removesuffix(stop)
-    reader = CompletionReader(tokenizer, find_reasoning_markers([setting], tokenizer, "m"))
+    reader = CompletionReader(tokenizer, find_reasoning_markers(setting, tokenizer, "m"))
     return reader.read(prompt_ids, ids, text, stop=stop)
 
 
@@ -99,7 +99,7 @@ def test_the_template_says_where_thinking_ends(name: str) -> None:
     expected = ParsedCompletion(family.opened + family.written, "5, or 4?", "4")
     assert read(tokenizer, f"{family.written}<|im_end|>") == expected
     assert read(tokenizer, f"{family.written}<|noise|><|im_end|>") == expected
-    assert split_reasoning(expected.text, find_reasoning_markers(["auto"], tokenizer, "m")) == expected
+    assert split_reasoning(expected.text, find_reasoning_markers("auto", tokenizer, "m")) == expected
     cut = family.written.partition(", or")[0]
     assert read(tokenizer, cut) == ParsedCompletion(family.opened + cut, "5", "")
 

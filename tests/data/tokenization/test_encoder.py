@@ -192,7 +192,7 @@ def test_masks_of_real_tokenizers_on_all_demo_data(name: str, template: str) -> 
     answers."""
     tokenizer = _real(name)
     chosen = load_chat_template(template, tokenizer, name)
-    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=10**6), [SourceFile("a")], [chosen])
+    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=10**6), [SourceFile("a")], chosen)
     encoder = Encoder(tokenizer)
     segments: list[list[Segment]] = []
     refused = 0

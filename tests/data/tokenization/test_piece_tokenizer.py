@@ -35,9 +35,9 @@ def test_settings_of_rows_change_the_key(tokenizer: Any, name: str) -> None:
 def test_settings_of_the_dataset_and_the_vocabulary_change_the_key(tokenizer: Any) -> None:
     larger = copy.deepcopy(tokenizer)
     larger.add_tokens(["new"])
-    settings: list[dict[str, Any]] = [{"format": "text"}, {"columns": {"text": "body"}}, {"template": "qwen3"}]
+    settings: list[dict[str, Any]] = [{"format": "text"}, {"columns": {"text": "body"}}]
     keys = {_compute_key(tokenizer, SourceFile("a.jsonl", **setting)) for setting in settings}
-    assert len({*keys, _compute_key(larger), _compute_key(tokenizer)}) == 5
+    assert len({*keys, _compute_key(larger), _compute_key(tokenizer)}) == 4
 
 
 def test_settings_of_the_order_keep_the_key(tokenizer: Any) -> None:

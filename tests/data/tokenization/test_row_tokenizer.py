@@ -229,7 +229,7 @@ def test_texts_without_an_end_are_counted(tokenizer: Any) -> None:
 
 
 def test_plain_text_needs_no_chat_template(tokenizer: Any) -> None:
-    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=64), [SourceFile("a")], [None])
+    rows = RowTokenizer(tokenizer, DataConfig(train=("a",), max_seq_len=64), [SourceFile("a")], None)
     columns = _table(rows, {"text": "hello"}, chat("hi", "yes"))
     assert columns["reason"] == ["", "malformed"]
     assert "the tokenizer has no chat template" in columns["problem"][1]
