@@ -187,7 +187,7 @@ def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
     with tempfile.TemporaryDirectory() as scratch:
         config = DataConfig.model_validate({"train": str(file), "cache": scratch})
         source = TokenizerSource(str(tokenizer_folder), "benchmark")
-        dataset = open_dataset(config.train, list_files(config.train), config, source, seed=0, scratch=Path(scratch))
+        dataset = open_dataset(config.train, list_files(config.train), config, source, scratch=Path(scratch))
         return sum(report.tokens for _, report in WindowReader(dataset, "benchmark").read_all())
 
 

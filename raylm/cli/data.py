@@ -111,7 +111,6 @@ def _show_stats(options: Namespace) -> None:
         source,
         is_online=config.objective.is_online,
         tasks=tasks,
-        seed=config.split_seed,
         address=config.cluster.address,
     )
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
@@ -161,9 +160,7 @@ def _prepare(options: Namespace) -> None:
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):
             if sources:
                 files = list_files(sources, name)
-                dataset = open_dataset(
-                    sources, files, config.data, source, seed=config.split_seed, scratch=Path(scratch)
-                )
+                dataset = open_dataset(sources, files, config.data, source, scratch=Path(scratch))
                 windows = WindowReader(dataset, "raylm-prepare").read_all()
                 report = reduce(DataReport.add, (window_report for _, window_report in windows))
                 report.check(name, on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)

@@ -22,6 +22,8 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
+_PIECES_PER_WINDOW = 16
+_SMALL_PIECE_BYTES = 2**15
 _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*")
 
 
@@ -140,15 +142,15 @@ class DataConfig(BaseConfig):
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Fraction of the rows of `data.train` that is held out for evaluation, such as 0.05; selected with
-    `data.split_seed`. 0 disables evaluation. Cannot be combined with `data.eval`."""
+    """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
+    every run holds out the same rows, and the fraction is approximate. Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the training rows of each dataset that is trained on. Unlike `data.sample`, it does not change the
     evaluation rows. The rows of a smaller fraction are among those of a larger one. Reports count the rows and tokens
     before it applies."""
-    split_seed: Annotated[int, Field(ge=0, lt=2**31)] | None = None
-    """Seed that selects the rows of `data.sample`, `data.eval_ratio` and `data.train_ratio`, and those of each window.
-    Default: `run.seed`. Set it to compare runs with different seeds on the same rows."""
+    split_seed: int = Field(default=0, ge=0, lt=2**31)
+    """Seed that picks the rows of `data.sample`, of `data.train_ratio` and of each window. It's separate from
+    `run.seed`, so runs with different seeds see the same rows."""
     template: str = "auto"
     """Chat template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
     or one line with {input_text}."""
@@ -192,13 +194,19 @@ class DataConfig(BaseConfig):
     """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
     """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
-    in several windows, each with an equal part of every dataset. The memory of a run depends on this size, and not on
-    that of the data."""
+    in several windows, each a sample of every dataset. A run's memory depends on this size, not on the size of
+    the data."""
     piece_bytes: int = Field(default=2 * 2**20, ge=256)
-    """Bytes of text that one task tokenizes, and that one file of the cache covers."""
+    """Bytes of text that one task tokenizes, and that one file of the cache covers. Small windows get smaller
+    pieces, so that they can still sample many parts of a file."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
     """Keep tokenized rows for later epochs and runs: in ~/.cache/raylm/data on the node of the driver (true), in the
     given folder or URI, or not at all (false)."""
+
+    @property
+    def max_piece_bytes(self) -> int:
+        """`piece_bytes`, or less if a window would have only a few pieces."""
+        return min(self.piece_bytes, max(self.window_bytes // _PIECES_PER_WINDOW, _SMALL_PIECE_BYTES))
 
     @property
     def template_options(self) -> dict[str, bool | int | float | str]:

@@ -339,11 +339,6 @@ class TrainConfig(BaseConfig):
         return self.deepspeed or DeepspeedConfig()
 
     @property
-    def split_seed(self) -> int:
-        """Seed that selects rows: `data.split_seed`, or else `run.seed`."""
-        return self.run.seed if self.data.split_seed is None else self.data.split_seed
-
-    @property
     def packed_length(self) -> int:
         """Length of a packed sequence in tokens: `data.max_seq_len`, or twice as much for objectives that keep two
         sequences together."""

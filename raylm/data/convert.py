@@ -1,14 +1,20 @@
-"""Converts datasets to JSON Lines. A row that cannot be read stops the conversion."""
+"""Writes rows as JSON Lines in raylm's standard formats: for `raylm data convert`, and a run's held-out rows."""
 
 import json
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
+
 from raylm.config.data import DataConfig
+from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.sources.rows import check_unused_content, iterate_rows
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.rows import check_unused_content, iterate_rows, parse_text
 from raylm.errors import DataError
 from raylm.utils.locks import work_folder
+from raylm.utils.urls import hide_secrets
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:
@@ -33,6 +39,36 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
     except OSError as error:
         raise DataError(str(target), f"cannot be written: {error.strerror}.") from None
     return num_rows
+
+
+def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map: Mapping[str, str]) -> str:
+    """Returns JSON Lines that give the same tokens as these rows, from any folder and without their datasets' settings.
+
+    rows: valid SFT rows, as RAW_SCHEMA.
+    """
+    lines = []
+    for raw in rows.to_pylist():
+        file = files[raw["file"]]
+        row = parse_text(raw["text"], raw["format"], file, role_map)
+        lines.append(json.dumps(_to_standalone_object(row, file.path), ensure_ascii=False) + "\n")
+    return "".join(lines)
+
+
+def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
+    if row.kind == "tokens":
+        return {"input_ids": row.tokens[0], "labels": row.tokens[1]}
+    if row.kind == "image_text":
+        return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
+    if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
+        return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
+    return _to_json_object(row, path)
+
+
+def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:
+    if "images" not in message:
+        return dict(message)
+    images = [hide_secrets(locate_image(image, path)) for image in message["images"]]
+    return as_content_parts({**message, "images": images})
 
 
 def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:

@@ -82,7 +82,7 @@ class _FileSample:
 
 
 def estimate_dataset(
-    sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, seed: int, where: str
+    sources: Sequence[SourceConfig], config: DataConfig, tokenizer_source: TokenizerSource, *, where: str
 ) -> DatasetEstimate:
     """Estimates datasets, and rejects the same rows as a run. where: `data.train` or `data.eval`, for messages.
 
@@ -93,29 +93,26 @@ def estimate_dataset(
         config = config.model_copy(update={"train_ratio": 1.0})
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
         scratch = Path(folder)
-        if PieceSource(tuple(files), config, seed, scratch).is_quick():
+        if PieceSource(tuple(files), config, scratch).is_quick():
             dataset = open_dataset(
-                sources, files, config, tokenizer_source, seed=seed, scratch=scratch, in_one_window=where == "data.eval"
+                sources, files, config, tokenizer_source, scratch=scratch, in_one_window=where == "data.eval"
             )
             reader = WindowReader(dataset, "raylm-plan")
             if reader.is_quick(0):
-                return _estimate_from_window(reader, config, num_windows=len(dataset.windows), seed=seed, where=where)
+                return _estimate_from_window(reader, config, num_windows=len(dataset.windows), where=where)
     sample = _sample_files(files, config, build_row_tokenizer(files, config, tokenizer_source))
-    return _estimate_from_sample(sample, sources, files, config, seed=seed, where=where)
+    return _estimate_from_sample(sample, sources, files, config, where=where)
 
 
-def _estimate_from_window(
-    reader: WindowReader, config: DataConfig, *, num_windows: int, seed: int, where: str
-) -> DatasetEstimate:
+def _estimate_from_window(reader: WindowReader, config: DataConfig, *, num_windows: int, where: str) -> DatasetEstimate:
     table, report = reader.read(0)
     report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1)
-    num_later = (num_windows - 1) * len(table.lengths) * config.train_ratio
     if config.eval_ratio:
-        table = table.take(~select_held_out(table, config.eval_ratio, seed=seed, num_windows=num_windows).find(table))
+        table = table.take(~select_held_out(table, config.eval_ratio)[0].find(table))
     if config.train_ratio < 1:
-        table = table.take(select_part(table, config.train_ratio, seed=seed))
+        table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     if num_windows > 1:
-        return DatasetEstimate(table, report, "window", 1 + num_later / max(1, len(table.lengths)))
+        return DatasetEstimate(table, report, "window", num_windows)
     return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
 
 
@@ -125,7 +122,6 @@ def _estimate_from_sample(
     files: Sequence[SourceFile],
     config: DataConfig,
     *,
-    seed: int,
     where: str,
 ) -> DatasetEstimate:
     is_exact = sample.origin == "tokenized"
@@ -151,11 +147,11 @@ def _estimate_from_sample(
             parts = [selected[table.weights.sources[selected] == number] for number in range(len(sources))]
             selected = np.concatenate([part[: ceil(config.max_rows / scale)] for part in parts])
     if config.eval_ratio:
-        is_evaluated = select_held_out(table, config.eval_ratio, seed=seed).find(table)
+        is_evaluated = select_held_out(table, config.eval_ratio)[0].find(table)
         selected = selected[~is_evaluated[selected]]
     table = table.take(selected)
     if config.train_ratio < 1:
-        table = table.take(select_part(table, config.train_ratio, seed=seed))
+        table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     return DatasetEstimate(table, report, sample.origin, scale)
 
 
@@ -175,7 +171,7 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
         if config.sample == 1:
             max_rows = ceil(min(sample_rows, remaining_rows))
         sample_config = config.model_copy(update={"sample": 1.0, "max_rows": max_rows})
-        raw_tables = list(read_files([number], files, sample_config, 0))
+        raw_tables = list(read_files([number], files, sample_config))
         heads += [_tokenize_head(row_tokenizer, raw) for raw in raw_tables]
         num_rows[number] = sum(raw.num_rows for raw in raw_tables)
         if num_rows[number] < sample_rows:

@@ -48,7 +48,7 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
     files = list_files(config.train)
     tokenizer = source.load()
     row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
-    for raw in read_files(range(len(files)), files, config, seed=0):
+    for raw in read_files(range(len(files)), files, config):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
             first_length = row["first"]

@@ -33,7 +33,6 @@ def compute_data_stats(
     *,
     is_online: bool = False,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
-    seed: int = 0,
     address: str | None = None,
 ) -> dict[str, Any]:
     """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
@@ -50,14 +49,13 @@ def compute_data_stats(
 
     is_online: whether the rows are prompts of online training, whose rewards may use other columns.
     tasks: name -> the questions that are searched for in the training rows, or the error of reading them.
-    seed, address: `data.split_seed` and `cluster.address`. Near duplicates of large data are searched with Ray Data.
+    address: `cluster.address`. Near duplicates of large data are searched with Ray Data.
     Raises DataError and ModelError.
     """
     files = list_files(config.train)
     row_tokenizer = build_row_tokenizer(files, config, source)
     heads = [
-        row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)
-        for raw in read_files(range(len(files)), files, config, seed=seed)
+        row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, config)
     ]
     table, report = make_table(heads, files, config.train)
     if not is_online:
@@ -76,7 +74,7 @@ def compute_data_stats(
     ]
     if report.used or is_online:
         used = None if is_online else table
-        near_duplicates = count_near_duplicates(files, config, used, tasks or {}, seed=seed, address=address)
+        near_duplicates = count_near_duplicates(files, config, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}
     if not report.used:
         return counts

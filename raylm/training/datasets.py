@@ -6,7 +6,6 @@ so all windows are read once, which fills the cache.
 
 import json
 import logging
-from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -15,9 +14,10 @@ import numpy as np
 from raylm.config.objective import ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.batching.split import HeldOutRows, select_held_out, select_part, write_held_out
+from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
-from raylm.data.sources.pieces import digest_pieces
+from raylm.data.convert import format_standalone_rows
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
@@ -32,6 +32,8 @@ from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
+
+_MAX_STORED_ROWS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,6 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         resolved.train_files,
         data_config,
         resolved.tokenizer,
-        seed=config.split_seed,
         scratch=scratch,
         prompts=_get_prompt_options(resolved) if config.objective.is_online else None,
     )
@@ -97,8 +98,8 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     _check_prompts(config, window)
     held_out = None
     if data_config.eval_ratio:
-        num_windows = len(dataset.windows)
-        held_out = select_held_out(window, data_config.eval_ratio, seed=config.split_seed, num_windows=num_windows)
+        later_windows = (table for table, _ in reader.read_all(first=1))
+        held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows)
     data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
         data = _plan_windows(config, data, reader, folder)
@@ -111,12 +112,11 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         logger.info("data.train_ratio: training on %.3g %% of the training rows", 100 * data_config.train_ratio)
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
-    if not len(data.table.lengths):
-        raise DataError("data.eval_ratio", "leaves no row to train on.", "Lower it, or add data.")
-    eval_table = window.take(held_out.find(window))
+    if data.is_fully_read and data.report.for_evaluation == data.report.used:
+        raise DataError("data.eval_ratio", "leaves no row to train on.", "Add data, or use data.eval.")
     logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
     if config.objective.spec.row_kind == SUPERVISED:
-        write_held_out(eval_table, folder / HELD_OUT_FILE, digest_pieces(dataset.pieces))
+        _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
     return _add_evaluation(config, data, eval_table, np.zeros(len(eval_table.lengths), np.int32))
 
 
@@ -149,29 +149,27 @@ def select_training_rows(
         report = replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
         table = table.take(~is_held_out)
     if config.data.train_ratio < 1:
-        table = table.take(select_part(table, config.data.train_ratio, seed=config.split_seed))
+        table = table.take(select_part(table, config.data.train_ratio, seed=config.data.split_seed))
     return table, report
 
 
-def warn_about_repeated_prompts(config: TrainConfig, report: DataReport) -> None:
-    """Warns if a later window loses many more rows than `data.eval_ratio` asks for. report: see
-    `select_training_rows`."""
-    ratio = config.data.eval_ratio or 0
-    if report.for_evaluation > 2 * ratio * report.used:
-        logger.warning(
-            "data.eval_ratio=%g: %.0f %% of the rows of the next window are not trained on, because they have the "
-            "prompts of evaluation rows. Lower it, or use data.eval.",
-            ratio,
-            100 * report.for_evaluation / report.used,
-        )
+def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
+    """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
+    with the lowest hashes."""
+    keys, first_sequences = np.unique(make_row_keys(table.stored["file"], table.stored["index"]), return_index=True)
+    order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
+    source = dataset.piece_source
+    rows = source.read_rows(dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
+    text = format_standalone_rows(rows, source.files, source.config.role_map).encode()
+    if not file.is_file() or file.read_bytes() != text:  # `raylm evaluate` would take a new file for other data
+        write_atomically(file, text)
 
 
 def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
     """Adds the order of data with several windows. Reads and checks all windows if the steps must be counted."""
     num_windows = len(data.dataset.windows)
     report = data.report
-    scale = 1 + (num_windows - 1) * report.sequences * config.data.train_ratio / max(1, len(data.table.lengths))
-    order = estimate_order(config, data.table, num_windows=num_windows, scale=scale)
+    order = estimate_order(config, data.table, num_windows=num_windows)
     digests = [data.table.compute_digest()]
     if order is None:
         logger.info(
@@ -181,17 +179,14 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
         )
         counter = StepCounter(config, data.table)
         has_warned = False
-        with closing(reader.read_all(first=1)) as windows:
-            for number, (window, window_report) in enumerate(windows, 1):
-                window_report.write_rejected(folder / REJECTED_FILE, append=True)
-                window_report.check_malformed(config.data.on_bad_row)
-                has_warned = has_warned or warn_about_unused_content(window_report)
-                table, window_report = select_training_rows(config, window, window_report, data.held_out)
-                if number == 1:
-                    warn_about_repeated_prompts(config, window_report)
-                counter.add(table)
-                digests.append(table.compute_digest())
-                report = report.add(window_report)
+        for window, window_report in reader.read_all(first=1):
+            window_report.write_rejected(folder / REJECTED_FILE, append=True)
+            window_report.check_malformed(config.data.on_bad_row)
+            has_warned = has_warned or warn_about_unused_content(window_report)
+            table, window_report = select_training_rows(config, window, window_report, data.held_out)
+            counter.add(table)
+            digests.append(table.compute_digest())
+            report = report.add(window_report)
         order = counter.build_order()
     return replace(data, report=report, order=order, order_key=_compute_order_key(config), digests=tuple(digests))
 
@@ -224,7 +219,6 @@ def _tokenize_evaluation(resolved: ResolvedRun, *, as_prompts: bool) -> tuple[To
         config.data.eval,
         config.data,
         resolved.tokenizer,
-        seed=config.split_seed,
         files=resolved.eval_files,
         prompts=_get_prompt_options(resolved) if as_prompts else None,
     )

@@ -30,7 +30,6 @@ from raylm.training.datasets import (
     PreparedData,
     open_reader,
     select_training_rows,
-    warn_about_repeated_prompts,
     warn_about_unused_content,
 )
 from raylm.training.job import WorkerJob
@@ -96,8 +95,6 @@ class WindowPlanner:
 
     def _warn(self, number: int, report: DataReport) -> None:
         """Logs what no earlier window has shown."""
-        if number == 1 and number not in self._reports:
-            warn_about_repeated_prompts(self._job.config, report)
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
@@ -153,9 +150,10 @@ class Feeder:
             self._windows[key] = future
             if len(self._windows) > _NUM_KEPT:
                 del self._windows[next(iter(self._windows))]
-        if not isinstance(future.exception(), DataError | None):  # restarted workers may succeed
+        if future.exception():  # the next request tries again
             with self._lock:
-                self._windows.pop(key, None)
+                if self._windows.get(key) is future:
+                    del self._windows[key]
         return [future.result()]
 
     def _publish(self, job_reference: "ObjectRef[FeederJob]", epoch: int, number: int) -> "ObjectRef[Window]":

@@ -15,7 +15,7 @@ from raylm.utils.filesystem import join_url, open_object
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
     """Writes the position and the digest of each piece of the training data. Raises RunDirError."""
-    content = {"piece_bytes": dataset.settings.config.piece_bytes, "pieces": _describe_pieces(dataset)}
+    content = {"piece_bytes": dataset.settings.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
     write_atomically(run.path / PIECES_FILE, json.dumps(content))
     if run.uri:  # now, because another machine may resume the run after this one is lost
         copy_results(run.path, run.uri, pattern=PIECES_FILE)
@@ -26,7 +26,7 @@ def describe_changed_piece(earlier_run: str, dataset: WindowedDataset) -> str:
     is none, or no list to compare with. earlier_run: its run directory or URI."""
     with suppress(OSError, ValueError, KeyError, DataError), open_object(join_url(earlier_run, PIECES_FILE)) as stream:
         content = json.loads(stream.read())
-        if content["piece_bytes"] == dataset.settings.config.piece_bytes:
+        if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:
             return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
     return ""
 

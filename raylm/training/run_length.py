@@ -61,17 +61,14 @@ def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights 
     )
 
 
-def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int, scale: float) -> BatchOrder | None:
+def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int) -> BatchOrder | None:
     """Plans a run of `training.max_steps` over several windows from the first one. Returns None if its epochs may end
-    earlier, so that their steps must be counted.
-
-    scale: estimated number of training sequences in all windows, per sequence of `table`.
-    """
+    earlier, so that their steps must be counted."""
     training = config.training
     if not training.max_steps:
         return None
     plan = get_packing_options(config).plan_window(table.lengths, table.weights, epoch=0)
-    epoch_steps = math.ceil(plan.num_packed_sequences * scale / training.global_batch_size)
+    epoch_steps = math.ceil(plan.num_packed_sequences * num_windows / training.global_batch_size)
     if not epoch_steps or epoch_steps * (training.num_epochs or math.inf) < _SAFETY_FACTOR * training.max_steps:
         return None
     return BatchOrder(

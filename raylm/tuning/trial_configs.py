@@ -39,9 +39,7 @@ TRIALS_FOLDER = "trials"
 def compute_data_key(config: TrainConfig) -> str:
     """Returns a key that is equal for trainings with the same tokenized rows and evaluation blocks."""
     data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
-    selects_rows = config.data.sample < 1 or config.data.train_ratio < 1 or config.data.eval_ratio
-    seed = config.split_seed if selects_rows else None
-    parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size, seed]
+    parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size]
     parts += [config.objective.spec.row_kind]
     if config.rollout:
         parts.append(config.rollout.max_tokens)  # it limits the length of prompts

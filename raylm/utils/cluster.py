@@ -2,7 +2,6 @@
 
 import importlib.metadata
 import logging
-import math
 import os
 import shutil
 import signal
@@ -63,11 +62,6 @@ _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "
 _JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
-
-_CPUS_PER_BACKGROUND_TASK = 8
-"""One core tokenizes faster than most GPUs train, and a GPU usually has more than 8 cores."""
-_BLOCK_BYTES = 4 * 2**20
-"""Size of the results that a task collects before it returns them. Ray Data's default is 128 MiB."""
 
 _GRACE_S = 10
 """Seconds that this process has to end normally after its local Ray has died. Servers have less
@@ -266,35 +260,6 @@ def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "Acto
 
     on_node = NodeAffinitySchedulingStrategy(node, soft=False)
     return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node, **options).remote(*arguments)
-
-
-def stream_tasks(
-    function: Callable[[dict[str, Any]], Iterable[dict[str, Any]]],
-    items: list[dict[str, Any]],
-    *,
-    name: str,
-    is_background: bool = False,
-) -> Iterator[dict[str, Any]]:
-    """Calls a function for each item in a task of Ray Data, and yields the rows that it returns while the tasks run.
-    Only the rows of one item are in order. Ray repeats the tasks of a lost node.
-
-    name: of the execution in Ray's dashboard. Its stage has the name of the function.
-    is_background: whether workers train at the same time. They may have reserved all CPUs, so the tasks then reserve
-    none, and their number is limited.
-    """
-    import ray.data
-
-    options: dict[str, Any] = {"num_cpus": 1}
-    if is_background:
-        num_tasks = math.ceil(ray.cluster_resources().get("CPU", 1) / _CPUS_PER_BACKGROUND_TASK)
-        options = {"num_cpus": 0, "compute": ray.data.TaskPoolStrategy(size=num_tasks)}
-    dataset = ray.data.from_items(items, override_num_blocks=len(items))
-    dataset.context.enable_progress_bars = False
-    dataset.context.target_max_block_size = _BLOCK_BYTES
-    dataset = dataset.flat_map(function, **options)
-    dataset.set_name(name)
-    for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
-        yield from block.to_pylist()
 
 
 def get_results(references: "Iterable[ObjectRef]") -> list[Any]:

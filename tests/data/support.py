@@ -76,17 +76,17 @@ def make_data_config(folder: Path, train: Any, **options: Any) -> DataConfig:
     return DataConfig.model_validate({"train": train, "cache": str(folder / "cache"), "max_seq_len": 64, **options})
 
 
-def make_piece_source(folder: Path, train: Any, *, seed: int = 0, **options: Any) -> PieceSource:
+def make_piece_source(folder: Path, train: Any, **options: Any) -> PieceSource:
     """Returns the source of small pieces, with its cache and its scratch folder in `folder`."""
     config = make_data_config(folder, train, **{"piece_bytes": 256, **options})
-    return PieceSource(tuple(list_files(config.train)), config, seed, folder / "scratch")
+    return PieceSource(tuple(list_files(config.train)), config, folder / "scratch")
 
 
 def open_windows(model: Path, folder: Path, train: Any, **options: Any) -> WindowedDataset:
     """Opens datasets, with the cache and the scratch folder in `folder`."""
     config = make_data_config(folder, train, **options)
     source = TokenizerSource(str(model), "tiny")
-    return open_dataset(config.train, list_files(config.train), config, source, seed=0, scratch=folder / "scratch")
+    return open_dataset(config.train, list_files(config.train), config, source, scratch=folder / "scratch")
 
 
 def fill_cache(dataset: WindowedDataset) -> int:

@@ -1,6 +1,7 @@
 """Trainings on data of several windows. tests/cluster/test_lost_tokens.py has those that lose a node."""
 
 import json
+import random
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -8,14 +9,18 @@ from typing import Any
 
 import psutil
 import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
+from raylm.data.sources.windows import READ_FACTOR
 from raylm.errors import DataError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run
 from tests import in_driver
 from tests.conftest import command_line
+from tests.data.support import chat, user, write_rows
 from tests.integration.window_support import format_rows, read_steps, write_mix
 
 NUM_ROWS = 160
@@ -39,6 +44,39 @@ def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
         "metrics.report_to": [],
         "export.enabled": False,
     }
+
+
+@pytest.mark.parametrize("num_windows", [1, 4])
+def test_a_sorted_file_in_a_mix_is_learned_with_any_number_of_windows(
+    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path, num_windows: int
+) -> None:
+    """Trained label by label, the model would only know the last of the four."""
+    rng = random.Random(0)
+
+    def make_noise() -> str:
+        return "".join(rng.choices("abcdefghijklmnop", k=8))
+
+    labeled = [chat(make_noise() + str(label) * 4, "WXYZ"[label]) for label in range(4) for _ in range(200)]
+    general = [chat(make_noise(), make_noise()) for _ in range(1600)]
+    files = [write_rows(tmp_path / "own.jsonl", labeled), write_rows(tmp_path / "general.jsonl", general)]
+    settings |= {
+        "data.train": list(map(str, files)),
+        "data.max_seq_len": 512,
+        "data.piece_bytes": 2**21,
+        "data.window_bytes": sum(file.stat().st_size for file in files) // num_windows + 1,
+        "training.global_batch_size": 1,
+        "training.max_steps": None,
+        "training.num_epochs": 1,
+        "optimizer.learning_rate": 5e-3,
+        "export.enabled": True,
+    }
+    result = in_driver.train(settings)
+    assert result.data["num_windows"] == num_windows
+    prompts = [[user(make_noise() + str(number % 4) * 4)] for number in range(100)]
+    tokenizer = AutoTokenizer.from_pretrained(result.export_dir)
+    ids = tokenizer.apply_chat_template(prompts, add_generation_prompt=True, return_dict=False)
+    logits = AutoModelForCausalLM.from_pretrained(result.export_dir)(torch.tensor(ids)).logits
+    assert tokenizer.decode(logits[:, -1].argmax(-1)) == "WXYZ" * 25
 
 
 class KillFeeder(Callback):
@@ -135,5 +173,5 @@ def test_training_starts_before_the_later_windows_are_tokenized(
     num_pieces = len(json.loads((tmp_path / "run/pieces.json").read_text())["pieces"])
     pieces_per_window = num_pieces / result.data["num_windows"] + 2  # a window shares a piece of each dataset
     assert result.data["num_windows"] > 30
-    assert 0 < result.metrics["cache/files"] <= 3 * pieces_per_window
+    assert 0 < result.metrics["cache/files"] <= (READ_FACTOR + 2) * pieces_per_window
     assert result.data["rows"] < 300, "a short run never reads the other windows"

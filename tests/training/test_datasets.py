@@ -75,10 +75,8 @@ def test_evaluation_data_from_the_training_files_are_not_trained_on(
         tuple(ids.tolist()) for ids in gather_sequences(first.table, np.arange(len(first.table.lengths))).input_ids
     }
     assert evaluated == repeated
-    assert (len(trained), first.report.for_evaluation) == (6, 3)
+    assert 0 < first.report.for_evaluation == 9 - len(trained)
     assert not trained & {sequence for sequences in evaluated for sequence in sequences}
-    held_out = [tuple(json.loads(line)["input_ids"]) for line in (tmp_path / "held-out.jsonl").read_text().splitlines()]
-    assert {*held_out} == {sequence for sequences in evaluated for sequence in sequences}
 
 
 def test_a_pair_stays_together_and_is_read_once_for_its_reference(

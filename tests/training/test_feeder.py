@@ -9,10 +9,11 @@ import pytest
 from PIL import Image
 
 from examples.vision.tiny import write_data
+from raylm.data.batching.reader import StepReader
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.datasets import PreparedData, prepare_data
-from raylm.training.feeder import FeederJob, WindowPlanner, collect_reports
+from raylm.training.feeder import Feeder, FeederJob, WindowPlanner, collect_reports
 from raylm.training.resolve import resolve
 from tests.training.support import make_config
 
@@ -111,15 +112,26 @@ def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_pa
     assert rejected == [3, 50, 199]
 
 
-@pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_warning_reports_many_later_rows_with_held_out_prompts(
-    start: Start, is_repeated: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("is_back", [True, False])
+def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_back: bool
 ) -> None:
-    copies = {40 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}
-    _, planner = start(copies if is_repeated else {}, "data.eval_ratio=0.05")
-    for epoch in (0, 1):
-        planner.prepare(epoch, 1)
-    assert caplog.text.count("25 % of the rows of the next window are not trained on") == is_repeated
+    """The requests pass through the feeder, which must not remember the failure either."""
+    data, planner = start({}, "data.cache=false")
+    assert data.order
+    monkeypatch.setattr(Feeder, "_publish", lambda _self, _job, epoch, number: planner.prepare(epoch, number))
+    feeder = Feeder()
+    reader = StepReader(data.table, data.order, lambda epoch, number: feeder.get([None], epoch, number)[0])
+    away = (tmp_path / "rows.jsonl").rename(tmp_path / "away")
+    reader.get_batch(0, 0, 1)
+    (read_ahead,) = reader._next.values()
+    assert isinstance(read_ahead.exception(), DataError)
+    if is_back:
+        away.rename(tmp_path / "rows.jsonl")
+        assert len(reader.get_batch(20, 0, 1).rows)
+    else:
+        with pytest.raises(DataError, match=r"rows\.jsonl:1-200: cannot be read"):
+            reader.get_batch(20, 0, 1)
 
 
 def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_window(
@@ -145,11 +157,10 @@ def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_w
 def test_no_window_trains_on_the_prompt_of_a_held_out_row(start: Start) -> None:
     """The last window repeats the prompts of the first one."""
     copies = {160 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}
-    data, planner = start(copies, "data.eval_ratio=0.05")
+    data, planner = start(copies, "data.eval_ratio=0.2")
     assert data.evaluation
     held_out = data.evaluation[0]
-    assert len(held_out.lengths) == 0.05 * NUM_ROWS
     tables = [planner.prepare(1, number).table for number in range(5)]
-    assert [len(table.lengths) for table in tables] == [30, 40, 40, 40, 30]
+    assert len(tables[0].lengths) == len(tables[4].lengths) == 40 - len(held_out.lengths)
     assert not any(np.isin(table.prompts, held_out.prompts).any() for table in tables)
     assert np.array_equal(tables[0].digests, data.table.digests)

@@ -49,7 +49,7 @@ class PictureRows(Rows):
         section = DataConfig(train=str(data), max_seq_len=64)
         files = list_files(section.train)
         rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
-        (table,) = (rows.tokenize(raw) for raw in read_files([0], files, section, 0))
+        (table,) = (rows.tokenize(raw) for raw in read_files([0], files, section))
         self.ids = [np.array(ids, np.int32) for ids in table["input_ids"].to_pylist()]
         self.masks = [np.array(mask) for mask in table["loss_mask"].to_pylist()]
         self.images = [images or [] for images in table["images"].to_pylist()]
@@ -173,7 +173,7 @@ def test_images_for_gemma_4_are_refused_when_rows_are_tokenized(published: Publi
         section = DataConfig(train=str(data), template="chatml")
         files = list_files(section.train)
         rows = build_row_tokenizer(files, section, source)
-        return sum(len(rows.tokenize(raw)) for raw in read_files([0], files, section, 0))
+        return sum(len(rows.tokenize(raw)) for raw in read_files([0], files, section))
 
     assert count_rows(Path(__file__).parents[2] / "examples/data/identity_eval.json") > 0
     with pytest.raises(ModelError, match="gemma: raylm cannot train or score models of the type gemma4 on images"):

@@ -144,7 +144,8 @@ class StepReader:
         """Returns a window, and starts to fetch the next one if the run needs it."""
         order = self.order
         pending = self._next.pop(start, None)
-        window = pending.result() if pending else self._get_window(start)
+        # A failed read-ahead may be hours old, and the storage may be back.
+        window = pending.result() if pending and not pending.exception() else self._get_window(start)
         position = start.position + window.plan.num_packed_sequences
         if start.window + 1 < order.num_windows:
             end = WindowStart(start.epoch, start.window + 1, position)

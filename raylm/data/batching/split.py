@@ -1,87 +1,68 @@
-"""Selects evaluation rows from the training data (`data.eval_ratio`), and a part of the others (`data.train_ratio`).
+"""Splits off a validation set (`data.eval_ratio`), and selects a part of the remaining rows (`data.train_ratio`).
 
-Rows are selected by a hash of their prompt, not by their index. So copies of a row and all completions of a prompt are
-either used for training or for evaluation, and the order of files does not matter. All evaluation rows come from the
-first window, which is a sample of the data. So they are known before the first step, and later windows lose only the
-rows that have the same prompts.
+A row is held out if the hash of its prompt (data/formats/hashes.py) is in the lowest `eval_ratio` of all hash values.
+So all completions of a prompt land on the same side, and stay there in other runs and as the data grows. The cost: the
+fraction is only approximate.
 """
 
-import json
-import re
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from itertools import chain
 
 import numpy as np
 
-from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import TokenTable, gather_sequences
-from raylm.utils.files import write_atomically
+from raylm.data.tokenization.table import TokenTable
 
-ORIGIN = "origin"
-"""Key of a stored evaluation row with its HeldOutOrigin."""
-_MAX_STORED_SEQUENCES = 1000
-_ENOUGH_ROWS = 10_000
-"""Number of evaluation rows above which a window gives no more than its own part."""
+_NUM_HASHES = 2**64
+_FIXED_SHARE = 0.1
+"""A prompt that more than this share of a dataset's rows have is a fixed instruction, such as "Write a poem"."""
+_CONCLUSIVE_ROWS = 30
+"""In a mix, a window may have only a few rows of a dataset. Fewer repeats than this could then be chance."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeldOutRows:
-    """Identifies the evaluation rows and their copies. keys: uint64, digests of prompts, or of all tokens."""
+    """The rule that keeps rows out of training.
 
-    keys: np.ndarray
+    limit: rows with a lower hash are held out.
+    instructions: uint64, the hashes of fixed instructions. Their rows are hashed whole, or they'd all be on one side.
+    """
+
+    limit: int
+    instructions: np.ndarray
+
+    def get_hashes(self, table: TokenTable) -> np.ndarray:
+        """Returns (n,) uint64: the hash that decides each sequence's side."""
+        return np.where(np.isin(table.prompts, self.instructions), table.stored["whole"], table.prompts)
 
     def find(self, table: TokenTable) -> np.ndarray:
         """Returns (n,) bool: True for the sequences of a window that must not be trained on."""
-        first_sequences = np.unique(table.rows, return_index=True)[1]
-        has_prompt = np.isin(table.prompts[first_sequences], self.keys)
-        has_tokens = np.isin(table.digests[first_sequences], self.keys)
-        return np.asarray((has_prompt | has_tokens)[table.rows])
+        return self.get_hashes(table) < np.uint64(self.limit)
 
 
-@dataclass(frozen=True, slots=True)
-class HeldOutOrigin:
-    """Where the text of an evaluation row is stored.
+def select_held_out(
+    first: TokenTable, ratio: float, later: Iterable[TokenTable] = ()
+) -> tuple[HeldOutRows, TokenTable]:
+    """Returns the rule for all windows, and the rows to evaluate: the held-out rows of the first window that has any.
 
-    data: the beginning of `digest_pieces` of all training data.
-    file, index: the index of its file, and its index in this file.
+    If a side would be empty, the limit moves just far enough to give it one prompt.
+
+    first, later: the windows. Later ones are read only while a side is empty.
     """
-
-    data: str
-    file: int
-    index: int
-
-    def __str__(self) -> str:
-        return f"{self.data}:{self.file}:{self.index}"
-
-    @classmethod
-    def parse(cls, value: object) -> "HeldOutOrigin | None":
-        """Returns the origin of its `str`, or None for any other value."""
-        match = re.fullmatch(r"([0-9a-f]{16}):(\d+):(\d+)", str(value))
-        return cls(match[1], int(match[2]), int(match[3])) if match else None
-
-
-def select_held_out(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> HeldOutRows:
-    """Selects about `ratio` of the rows of all windows from the first one, and at least one row.
-
-    The window gives `ratio` of its own rows, and more for the other windows: up to 10,000 rows, or half of it.
-
-    A prompt of more than a tenth of the rows is a fixed instruction, so these rows are selected by all their tokens.
-    """
-    if not len(table.rows):
-        return HeldOutRows(np.zeros(0, np.uint64))
-    first_sequences = np.unique(table.rows, return_index=True)[1]
-    num_rows = len(first_sequences)
-    own_count = max(1, round(ratio * num_rows))
-    count = max(own_count, min(round(ratio * num_rows * num_windows), num_rows // 2, _ENOUGH_ROWS))
-    _, group, sizes = np.unique(table.prompts[first_sequences], return_inverse=True, return_counts=True)
-    keys = np.where(
-        sizes[group] > max(own_count, num_rows / 10),
-        table.digests[first_sequences],
-        table.prompts[first_sequences],
-    )
-    salt = np.random.default_rng(seed).integers(2**64 - 1, dtype=np.uint64)
-    ranks = (keys ^ salt) * np.uint64(0x9E3779B97F4A7C15)  # an odd factor mixes all bits into the high ones
-    return HeldOutRows(np.unique(keys[ranks <= np.partition(ranks, count - 1)[count - 1]]))
+    rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(first, ratio))
+    evaluated = first
+    lowest = _NUM_HASHES - 2
+    highest = 0
+    for table in chain([first], later):
+        hashes = rule.get_hashes(table).tolist()
+        if lowest >= rule.limit and min(hashes, default=lowest) < lowest:
+            lowest = min(hashes)
+            evaluated = table
+        highest = max([highest, *hashes])
+        if lowest < rule.limit <= highest:
+            break
+    rule = replace(rule, limit=max(lowest + 1, min(rule.limit, highest)))
+    return rule, evaluated.take(rule.find(evaluated))
 
 
 def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
@@ -101,18 +82,13 @@ def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
     return is_selected
 
 
-def write_held_out(table: TokenTable, file: Path, data_digest: str) -> None:
-    """Writes at most _MAX_STORED_SEQUENCES sequences as JSON Lines with tokens and labels, which `data` accepts.
-
-    data_digest: `digest_pieces` of the training data.
-    """
-    count = min(len(table.rows), _MAX_STORED_SEQUENCES)
-    sequences = gather_sequences(table, np.linspace(0, len(table.rows) - 1, count).astype(int))
-    lines = []
-    for ids, mask, position in zip(sequences.input_ids, sequences.loss_masks, sequences.rows, strict=True):
-        origin = HeldOutOrigin(data_digest[:16], int(position["file"]), int(position["index"]))
-        row = {"input_ids": ids.tolist(), "labels": np.where(mask, ids, IGNORE_INDEX).tolist(), ORIGIN: str(origin)}
-        lines.append(json.dumps(row) + "\n")
-    text = "".join(lines)
-    if not file.is_file() or file.read_text() != text:  # `raylm evaluate` would take a new file for other data
-        write_atomically(file, text)
+def _find_fixed_instructions(table: TokenTable, ratio: float) -> np.ndarray:
+    """Returns the hashes of the prompts that are too frequent in their dataset to be held out as a whole."""
+    first_sequences = np.unique(table.rows, return_index=True)[1]
+    sources = table.weights.sources[first_sequences]
+    by_chance = min(_FIXED_SHARE * len(sources), _CONCLUSIVE_ROWS)
+    instructions = [np.zeros(0, np.uint64)]
+    for source in np.unique(sources):
+        prompts, counts = np.unique(table.prompts[first_sequences[sources == source]], return_counts=True)
+        instructions.append(prompts[counts > max(1, by_chance, max(ratio, _FIXED_SHARE) * counts.sum())])
+    return np.concatenate(instructions)

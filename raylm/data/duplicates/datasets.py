@@ -8,9 +8,8 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -20,11 +19,12 @@ from raylm.data.duplicates.minhash import SIGNATURE_BYTES, compute_signatures
 from raylm.data.duplicates.texts import ComparedRow, RowText, read_compared_row, read_row_text
 from raylm.data.duplicates.words import SAMPLE_ROWS, SharedText, draw_sample
 from raylm.data.sources.index import PieceSource
-from raylm.data.sources.pieces import DataPiece, is_small, parse_piece
+from raylm.data.sources.pieces import DataPiece, PieceContent, group_reads, is_small, parse_piece
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.sources.windows import PiecePart
-from raylm.utils.cluster import connect_to_ray, stream_tasks
+from raylm.data.stages import as_stage, from_values, place_reads, stream_values
+from raylm.utils.cluster import connect_to_ray
 
 _SIGNED = np.dtype([("key", "<i8"), ("signature", "u1", SIGNATURE_BYTES)])
 _SAMPLE_PIECES = 16
@@ -46,23 +46,17 @@ class SignedRows:
         return SignedRows(self.keys[is_selected], self.signatures[is_selected])
 
 
-def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
-    """Returns an int64 for each row, from the index of its file and its index in the file."""
-    return (np.asarray(files, np.int64) << 32) | np.asarray(indices, np.int64)
-
-
 @contextmanager
 def open_texts(
-    files: Sequence[SourceFile], config: DataConfig, *, seed: int, address: str | None = None
+    files: Sequence[SourceFile], config: DataConfig, *, address: str | None = None
 ) -> Iterator["DatasetTexts"]:
     """Yields the rows that training would read from the files. Raises DataError and ClusterError.
 
-    seed: selects the rows of `data.sample`.
     address: of the Ray cluster, which only large data need.
     """
     with ExitStack() as stack:
         scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-rows-")))
-        yield DatasetTexts(PieceSource(tuple(files), config, seed, scratch), stack, address)
+        yield DatasetTexts(PieceSource(tuple(files), config, scratch), stack, address)
 
 
 class DatasetTexts:
@@ -83,32 +77,16 @@ class DatasetTexts:
         samples = []
         for _, group in groupby(self.pieces, lambda piece: self.files[piece.file].source):
             all_pieces = list(group)
-            pieces = [all_pieces[index] for index in draw_sample(len(all_pieces), _SAMPLE_PIECES)]
-            rows = pa.concat_tables(map(parse_piece, pieces, self._source.read_contents(pieces)))
+            pieces = [all_pieces[index] for index in sorted(draw_sample(len(all_pieces), _SAMPLE_PIECES))]
+            rows = pa.concat_tables(parse_piece(*read) for read in self._source.read_pieces(pieces))
             samples.append([row.text for row in self._parse(rows.take(draw_sample(rows.num_rows, SAMPLE_ROWS)))])
         return samples
 
     def read_rows(self, keys: np.ndarray | None = None) -> list[ComparedRow]:
         """Returns the rows with these keys, or all rows, in the order of the files. The id of a row is its key."""
-        pieces = self.pieces
         if keys is not None:
-            starts = make_row_keys([piece.file for piece in pieces], [piece.first_index for piece in pieces])
-            pieces = [pieces[index] for index in np.unique(np.searchsorted(starts, keys, side="right") - 1)]
-        rows = []
-        for piece in pieces:
-            table = parse_piece(piece, *self._source.read_contents([piece]))
-            if keys is not None:
-                table = table.filter(np.isin(make_row_keys(table["file"], table["index"]), keys))
-            rows += self._parse(table)
-        return rows
-
-    def list_keys(self, parts: Sequence[PiecePart]) -> np.ndarray:
-        """Returns the keys of the rows in parts of pieces, such as a window."""
-        keys = [np.zeros(0, np.int64)]
-        for part in parts:
-            table = parse_piece(part.piece, *self._source.read_contents([part.piece]))
-            keys.append(make_row_keys(table["file"], table["index"])[part.start : part.stop])
-        return np.concatenate(keys)
+            return self._parse(self._source.read_rows(self.pieces, keys))
+        return [row for read in self._source.read_pieces(self.pieces) for row in self._parse(parse_piece(*read))]
 
     def get_file(self, key: int) -> SourceFile:
         """Returns the file of a row."""
@@ -121,30 +99,21 @@ class DatasetTexts:
         return SignedRows(rows["key"][order], rows["signature"][order])
 
     def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:
-        """Yields the result of `_sign_piece` for each piece, in any order. Reads about a window at a time."""
-        config = self._source.config
-        needs_ray = not is_small(self.pieces, _PIECES_WITHOUT_RAY * config.piece_bytes)
-        if needs_ray:
-            self._connect()
-        num_pieces = max(_PIECES_WITHOUT_RAY, config.window_bytes // config.piece_bytes)
-        for start in range(0, len(self.pieces), num_pieces):
-            yield from self._sign_window(self.pieces[start : start + num_pieces], shared, needs_ray=needs_ray)
+        """Yields the result of `_sign_piece` for each piece, in any order."""
+        source = self._source
 
-    def _sign_window(self, pieces: Sequence[DataPiece], shared: SharedText, *, needs_ray: bool) -> Iterator[np.ndarray]:
-        files = [self.files[piece.file] for piece in pieces]
-        role_map = self._source.config.role_map
+        def sign_piece(read: PieceContent) -> Iterator[np.ndarray]:
+            yield _sign_piece(read.piece, read.content, source.files[read.piece.file], source.config.role_map, shared)
 
-        def sign_piece(item: dict[str, Any]) -> Iterator[dict[str, Any]]:
-            number = item["piece"]
-            yield {"rows": _sign_piece(pieces[number], item["content"], files[number], role_map, shared).tobytes()}
-
-        contents = self._source.read_contents(pieces)
-        items = [{"piece": number, "content": content} for number, content in enumerate(contents)]
-        if needs_ray:
-            results = stream_tasks(sign_piece, items, name="raylm-near-duplicates")
-        else:
-            results = (result for item in items for result in sign_piece(item))
-        return (np.frombuffer(result["rows"], _SIGNED) for result in results)
+        if is_small(self.pieces, _PIECES_WITHOUT_RAY * source.config.piece_bytes):
+            return chain.from_iterable(map(sign_piece, source.read_pieces(self.pieces)))
+        self._connect()
+        dataset = (
+            from_values(group_reads(self.pieces))
+            .flat_map(as_stage(source.read_pieces), **place_reads(is_local=source.is_local(self.pieces)))
+            .flat_map(as_stage(sign_piece), num_cpus=1)
+        )
+        return stream_values(dataset, name="raylm-near-duplicates")
 
     def _parse(self, table: pa.Table) -> list[ComparedRow]:
         """Returns the rows of a table of RAW_SCHEMA."""

@@ -2,15 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 
-import numpy as np
-
 from raylm.config.data import DataConfig
 from raylm.data.batching.split import select_held_out
-from raylm.data.duplicates.datasets import DatasetTexts, make_row_keys, open_texts
+from raylm.data.duplicates.datasets import open_texts
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
 from raylm.data.duplicates.texts import ComparedRow
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.windows import assign_windows
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ClusterError, RaylmError
 
@@ -24,7 +22,6 @@ def count_near_duplicates(
     table: TokenTable | None,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError],
     *,
-    seed: int,
     address: str | None,
 ) -> dict[str, NearDuplicates]:
     """Returns the near duplicates of TRAIN, of the evaluation rows and of each task. Raises DataError for data.train.
@@ -34,19 +31,20 @@ def count_near_duplicates(
     files: those of data.train.
     table: their usable rows. None for the prompts of online training: all are compared, and none is held out.
     tasks: name -> questions, or the error of reading them.
-    seed, address: `data.split_seed` and `cluster.address`.
+    address: `cluster.address`.
     """
     others = {f"task {name}": questions for name, questions in tasks.items()}
     try:
-        with open_texts(files, config, seed=seed, address=address) as texts:
+        with open_texts(files, config, address=address) as texts:
             search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
             keys = None if table is None else make_row_keys(table.stored["file"], table.stored["index"])
             results = {TRAIN: search.find_within(keys)}
             if config.eval:
-                others = {**_read_evaluation_rows(config, seed, address), **others}
+                others = {**_read_evaluation_rows(config, address), **others}
             elif table is not None and keys is not None and config.eval_ratio:
-                held_out_rows, keys = _split_rows(texts, config, table, seed)
-                others = {"data.eval_ratio": held_out_rows, **others}
+                is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
+                others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
+                keys = keys[~is_held_out]
             for name, rows in others.items():
                 if isinstance(rows, RaylmError):
                     results[name] = NearDuplicates.from_error(rows)
@@ -57,29 +55,12 @@ def count_near_duplicates(
         return {TRAIN: NearDuplicates.from_error(error)}
 
 
-def _split_rows(
-    texts: DatasetTexts, config: DataConfig, table: TokenTable, seed: int
-) -> tuple[list[ComparedRow], np.ndarray]:
-    """Returns the rows that `data.eval_ratio` holds out, and the keys of the rows that remain for training."""
-    assert config.eval_ratio
-    keys = make_row_keys(table.stored["file"], table.stored["index"])
-    windows = assign_windows(
-        texts.pieces, texts.files, window_bytes=config.window_bytes, shuffle=config.shuffle, seed=seed
-    )
-    is_in_first = np.isin(keys, texts.list_keys(windows[0]))
-    held_out = select_held_out(table.take(is_in_first), config.eval_ratio, seed=seed, num_windows=len(windows))
-    is_held_out = held_out.find(table)
-    return texts.read_rows(keys[is_held_out & is_in_first]), keys[~is_held_out]
-
-
-def _read_evaluation_rows(
-    config: DataConfig, seed: int, address: str | None
-) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
+def _read_evaluation_rows(config: DataConfig, address: str | None) -> Mapping[str, Sequence[ComparedRow] | RaylmError]:
     """Returns the rows of each dataset of data.eval, or the error of reading them."""
     names = [f"data.eval {name}" for name in config.eval_names] or ["data.eval"]
     datasets: dict[str, list[ComparedRow]] = {name: [] for name in names}
     try:
-        with open_texts(list_files(config.eval, "data.eval"), config, seed=seed, address=address) as texts:
+        with open_texts(list_files(config.eval, "data.eval"), config, address=address) as texts:
             for row in texts.read_rows():
                 datasets[names[texts.get_file(row.id).source]].append(row)
     except RaylmError as error:

@@ -125,6 +125,18 @@ class ParsedRow:
         assert isinstance(self.value, dict), self.kind
         return self.value
 
+    def find_prompt_and_completion(self) -> tuple[str, str] | None:
+        """Returns the two texts of a row that has nothing else, or None. Rows that are written as messages don't
+        count."""
+        if self.kind == "text2text":
+            return self.text_pair
+        if self.kind != "conversation" or not self.has_text_prompt or self.fields.keys() != {"messages"}:
+            return None
+        messages = self.fields["messages"]
+        if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
+            return None
+        return messages[0]["content"], messages[1]["content"]
+
     @property
     def omitted(self) -> list[str]:
         """Descriptions of the keys that are not used."""

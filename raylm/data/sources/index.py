@@ -1,6 +1,6 @@
 """Lists the pieces (pieces.py) of all files of some datasets, with Ray Data, and reads the content of a piece.
 
-The list identifies the data, and has the exact size of every dataset. The pieces of a file are cached with its version,
+The list identifies the data, and counts the rows of every dataset. The pieces of a file are cached with its version,
 so an unchanged file is not read again. Tasks return the copies of rows to the driver, which stores them. So no other
 node needs to see the cache.
 """
@@ -8,22 +8,35 @@ node needs to see the cache.
 import json
 import math
 import os
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, replace
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
-from typing import Any
+
+import numpy as np
+import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.sources.files import COMPRESSIONS, get_suffix
-from raylm.data.sources.pieces import DataPiece, copy_rows, make_change_error, read_range, scan_range
-from raylm.data.sources.raw_tables import select_rows
+from raylm.data.sources.parquet import ParquetSource, is_read_in_place
+from raylm.data.sources.pieces import (
+    DataPiece,
+    PieceContent,
+    copy_rows,
+    group_reads,
+    make_change_error,
+    parse_piece,
+    read_range,
+    scan_range,
+)
+from raylm.data.sources.raw_tables import RAW_SCHEMA, make_row_keys, select_rows
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
+from raylm.data.stages import as_stage, from_values, stream_values
 from raylm.errors import DataError
-from raylm.utils.cluster import stream_tasks
 from raylm.utils.filesystem import (
     ARROW_SCHEMES,
     as_os_error,
@@ -35,10 +48,12 @@ from raylm.utils.filesystem import (
 
 READ_THREADS = 8
 """Number of files or pieces that are read at once, which hides the latency of object storage."""
-_VERSION = 1
+_VERSION = 3
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
+_LOCAL_FOOTER_COST = 1 / 512
+_REMOTE_FOOTER_COST = 1 / 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +62,7 @@ class _IndexTask:
 
     files: indices of the files. Only `data.max_rows` needs several, because it counts the rows of a dataset.
     cost: estimated time, where 1 is a task that is not worth the start of a process.
-    byte_range: the part of a file of JSON Lines. None if the rows are copied.
+    byte_range: the part of a file of JSON Lines. None for other files.
     """
 
     files: tuple[int, ...]
@@ -68,13 +83,11 @@ class _GroupPlan:
 class PieceSource:
     """The files of some datasets, and where the copies of their rows are stored.
 
-    seed: selects the rows of `data.sample`.
     scratch: folder for the copies that are not cached. It must exist as long as pieces are read.
     """
 
     files: tuple[SourceFile, ...]
     config: DataConfig
-    seed: int
     scratch: Path
 
     def list_pieces(self) -> list[DataPiece]:
@@ -108,31 +121,58 @@ class PieceSource:
         """Returns whether `list_pieces` would start tasks of Ray Data."""
         return _needs_ray([task for group in self._group_files() for task in self._plan_group(group).tasks])
 
-    def read_contents(self, pieces: Sequence[DataPiece]) -> list[bytes]:
-        """Returns the content of each piece, for `parse_piece`. Copies the rows of a file again if a copy is missing or
-        damaged. Raises DataError if a file cannot be read or has changed."""
-        with ThreadPoolExecutor(READ_THREADS) as threads:
-            contents = dict(zip(pieces, threads.map(self._read_stored, pieces), strict=True))
-        lost_files = {piece.file for piece, content in contents.items() if content is None}
-        for group in self._group_files():
-            if lost_files.isdisjoint(group):
-                continue
-            may_cache = bool(self._compute_key(group))
-            for piece, content in self._cut(_IndexTask(group)):
-                self._store_copy(piece, content, may_cache=may_cache)
-                if piece in contents:
-                    contents[piece] = content
-        for piece in pieces:
-            if contents[piece] is None:
-                raise make_change_error(piece, self.files[piece.file].path)
-        return [contents[piece] or b"" for piece in pieces]
+    def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
+        """Yields the contents of pieces, given in file order. Raises DataError if a file can't be read or has
+        changed."""
+        for group in group_reads(pieces):
+            piece = group[0]
+            if piece.row_group is not None:
+                for position, content in enumerate(self._open_parquet(piece.file).read(group)):
+                    yield PieceContent(group[position], content)
+            elif piece.offset is not None:
+                yield PieceContent(piece, read_range(piece, self.files[piece.file].path))
+            else:
+                yield PieceContent(piece, self._read_copy(piece))
 
-    def _read_stored(self, piece: DataPiece) -> bytes | None:
-        """Returns the content of a piece, or None if its copy is missing or damaged."""
-        if piece.offset is not None:
-            return read_range(piece, self.files[piece.file].path)
+    def read_rows(self, pieces: Sequence[DataPiece], keys: np.ndarray) -> pa.Table:
+        """Returns the rows with these keys (`make_row_keys`) as RAW_SCHEMA, in file order. Raises DataError.
+
+        pieces: the result of `list_pieces`.
+        """
+        starts = make_row_keys([piece.file for piece in pieces], [piece.first_index for piece in pieces])
+        needed = [pieces[index] for index in np.unique(np.searchsorted(starts, keys, side="right") - 1)]
+
+        def read(group: Sequence[DataPiece]) -> pa.Table:
+            indices = keys - make_row_keys([group[0].file], [0])
+            return pa.concat_tables(parse_piece(piece, content, indices) for piece, content in self.read_pieces(group))
+
+        with ThreadPoolExecutor(READ_THREADS) as threads:
+            return pa.concat_tables([RAW_SCHEMA.empty_table(), *threads.map(read, group_reads(needed))])
+
+    def is_local(self, pieces: Iterable[DataPiece]) -> bool:
+        """Returns whether reading the pieces needs this node's disk."""
+        return any(piece.is_copy or not get_scheme(self.files[piece.file].path) for piece in pieces)
+
+    def _read_copy(self, piece: DataPiece) -> bytes:
+        """Returns a piece's copy. If it's missing or damaged, its whole file is copied again."""
         cache = self._find_cache("rows")
-        return self._get_scratch().read(piece.digest) or (cache.read(piece.digest) if cache else None)
+        content = self._get_scratch().read(piece.digest) or (cache.read(piece.digest) if cache else None)
+        if content is None:
+            group = next(group for group in self._group_files() if piece.file in group)
+            may_cache = bool(self._compute_key(group))
+            for copied_piece, copy in self._cut(_IndexTask(group)):
+                self._store_copy(copied_piece, copy, may_cache=may_cache)
+                if copied_piece == piece:
+                    content = copy
+        if content is None:
+            raise make_change_error(piece, self.files[piece.file].path)
+        return content
+
+    def _open_parquet(self, index: int) -> ParquetSource:
+        return ParquetSource(index, self.files[index], _read_version(self.files[index]), self.config)
+
+    def _is_parquet(self, group: tuple[int, ...]) -> bool:
+        return all(is_read_in_place(self.files[index].path) for index in group)
 
     def _group_files(self) -> list[tuple[int, ...]]:
         """Returns the indices of the files that are read together."""
@@ -150,47 +190,52 @@ class PieceSource:
 
     def _plan_tasks(self, group: tuple[int, ...]) -> list[_IndexTask]:
         files = [self.files[index] for index in group]
+        if self._is_parquet(group):
+            return [_IndexTask(group, _REMOTE_FOOTER_COST if get_scheme(files[0].path) else _LOCAL_FOOTER_COST)]
         sizes = [_find_stored_size(file) for file in files]
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
         if self.config.max_rows or self.config.sample < 1 or not _is_plain_json_lines(files[0].path):
             return [_IndexTask(group, size / self.config.piece_bytes)]
-        step = self.config.piece_bytes * _PIECES_PER_SCAN
+        piece_bytes = self.config.max_piece_bytes
+        step = self.config.piece_bytes * _PIECES_PER_SCAN // piece_bytes * piece_bytes
         ranges = [(start, min(size, start + step)) for start in range(0, size, step)]
         return [_IndexTask(group, (stop - start) / step, (start, stop)) for start, stop in ranges]
 
     def _run_tasks(self, tasks: Sequence[_IndexTask]) -> Iterator[tuple[int, DataPiece, bytes]]:
         """Yields the number of a task, a piece and its copy. The pieces of each task are in order."""
-        if not _needs_ray(tasks):
-            for number, task in enumerate(tasks):
-                yield from ((number, piece, content) for piece, content in self._cut(task))
-            return
 
-        def index_pieces(item: dict[str, Any]) -> Iterator[dict[str, Any]]:
-            number = int(item["task"])
-            try:
-                for piece, content in self._cut(tasks[number]):
-                    yield {"task": number, "piece": json.dumps(astuple(piece)), "content": content, "error": ""}
-            except DataError as error:  # Ray Data would wrap it
-                yield {"task": number, "piece": "", "content": b"", "error": json.dumps(error.args)}
+        def index_pieces(number: int) -> Iterator[tuple[int, DataPiece, bytes]]:
+            return ((number, piece, content) for piece, content in self._cut(tasks[number]))
 
-        items = [{"task": number} for number in range(len(tasks))]
-        for result in stream_tasks(index_pieces, items, name="raylm-index"):
-            if result["error"]:
-                raise DataError(*json.loads(result["error"]))
-            yield result["task"], DataPiece(*json.loads(result["piece"])), result["content"]
+        numbers = range(len(tasks))
+        if _needs_ray(tasks):
+            dataset = from_values(numbers, block_bytes=2**20).flat_map(as_stage(index_pieces))
+            return stream_values(dataset, name="raylm-index")
+        return chain.from_iterable(map(index_pieces, numbers))
 
     def _cut(self, task: _IndexTask) -> Iterator[tuple[DataPiece, bytes]]:
-        """Yields the pieces of a task, each with its copy, which is empty for a range of bytes."""
-        piece_bytes = self.config.piece_bytes
+        """Yields the pieces of a task, each with its copy, which is empty if the piece is read in place."""
+        piece_bytes = self.config.max_piece_bytes
         if task.byte_range:
             (index,) = task.files
             pieces = scan_range(index, self.files[index].path, *task.byte_range, piece_bytes)
             yield from ((piece, b"") for piece in pieces)
-            return
-        for index, rows in select_rows(task.files, self.files, self.config, self.seed):
-            yield from copy_rows(index, self.files[index].path, rows, piece_bytes)
+        elif self._is_parquet(task.files):
+            yield from ((piece, b"") for piece in self._list_parquet_pieces(task.files))
+        else:
+            for index, rows in select_rows(task.files, self.files, self.config):
+                yield from copy_rows(index, self.files[index].path, rows, piece_bytes)
+
+    def _list_parquet_pieces(self, group: tuple[int, ...]) -> Iterator[DataPiece]:
+        max_rows = self.config.max_rows or sys.maxsize
+        for index in group:
+            for piece in self._open_parquet(index).list_pieces(max_rows):
+                yield piece
+                max_rows -= piece.num_rows
+                if not max_rows:
+                    return
 
     def _store_copy(self, piece: DataPiece, content: bytes, *, may_cache: bool) -> None:
         """Stores the copy in the cache, or else in the scratch folder. Raises DataError if both fail."""
@@ -215,9 +260,9 @@ class PieceSource:
         versions = [_read_version(file) for file in files]
         if not all(versions):
             return ""
-        sample = [self.config.sample, self.seed, group] if self.config.sample < 1 else None
+        sample = [self.config.sample, self.config.split_seed, group] if self.config.sample < 1 else None
         names = [(file.path, asdict(file.options)) for file in files]
-        return compute_key(_VERSION, names, versions, self.config.piece_bytes, self.config.max_rows, sample)
+        return compute_key(_VERSION, names, versions, self.config.max_piece_bytes, self.config.max_rows, sample)
 
     def _read_list(self, group: tuple[int, ...], key: str) -> list[DataPiece] | None:
         cache = self._find_cache("pieces")
@@ -283,5 +328,9 @@ def _find_stored_size(file: SourceFile) -> int | None:
 
 def _read_version(file: SourceFile) -> str:
     """Returns `fingerprint_rows`. For a local file it adds the time of the last change, which no program can set."""
-    version = fingerprint_rows(file)
-    return version if get_scheme(file.path) else f"{version}:{os.stat(file.path).st_ctime_ns}"
+    if get_scheme(file.path):
+        return fingerprint_rows(file)
+    try:
+        return f"{fingerprint_rows(file)}:{os.stat(file.path).st_ctime_ns}"
+    except OSError as error:
+        raise DataError(format_path(file.path), f"cannot be read: {error.strerror}.") from None

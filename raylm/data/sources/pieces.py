@@ -1,24 +1,27 @@
 """Cuts dataset files into pieces: consecutive rows of about `data.piece_bytes`, named by a hash of their content.
 
 A piece is the unit of tokenizing and of the cache. The pieces of uncompressed JSON Lines are ranges of bytes, which are
-found in parallel and not copied. Other files cannot be read from the middle, so they are read once, and their rows are
-copied.
+found in parallel, and those of Parquet files are ranges of rows (parquet.py). Both are read in place. Other files can't
+be read from the middle, so they're read once and their rows are copied.
 """
 
 import hashlib
 import io
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import BinaryIO, cast
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import BinaryIO, NamedTuple, cast
 
+import numpy as np
 import pyarrow as pa
 
 from raylm.data.cache import compute_key, decode_table, encode_table
 from raylm.data.schema import RowProblem
 from raylm.data.sources.raw_tables import build_raw_table, set_file
-from raylm.data.sources.readers import RawRow, read_line, reject_lfs_pointer, split_lines
+from raylm.data.sources.readers import RawRow, read_line, read_record_batches, reject_lfs_pointer, split_lines
 from raylm.errors import DataError
-from raylm.utils.filesystem import BUFFER_BYTES, as_os_error, format_path, open_random_access
+from raylm.utils.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path, open_random_access
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +33,7 @@ class DataPiece:
     digest: str
     """Hash of the content."""
     num_bytes: int
-    """Size of the text."""
+    """Size of the text. For Parquet, an estimate."""
     num_rows: int
     first_index: int
     """Index of the first row in the file."""
@@ -38,11 +41,31 @@ class DataPiece:
     """First line of the piece, from 1. In a file without lines, the number of the first row."""
     last_line: int
     offset: int | None = None
-    """Position of the first byte in the file. None if the rows were copied."""
+    """For JSON Lines that are read in place, the position of the first byte."""
+    row_group: int | None = None
+    """For Parquet that is read in place, the row group of the first row."""
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether the rows are read from a copy instead of their file."""
+        return self.offset is None and self.row_group is None
 
     def describe(self, path: str) -> str:
         """Returns the file and the position of the piece, for messages."""
         return f"{format_path(path)}:{self.first_line}-{self.last_line}"
+
+
+class PieceContent(NamedTuple):
+    """A piece that has been read. `parse_piece` returns its rows."""
+
+    piece: DataPiece
+    content: bytes
+
+
+def group_reads(pieces: Iterable[DataPiece]) -> list[list[DataPiece]]:
+    """Groups pieces, given in file order, into reads. Pieces that start in the same row group share a read."""
+    groups = groupby(pieces, lambda piece: piece if piece.row_group is None else (piece.file, piece.row_group))
+    return [list(group) for _, group in groups]
 
 
 def digest_pieces(pieces: Iterable[DataPiece]) -> str:
@@ -66,19 +89,26 @@ def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) ->
 
     start: a multiple of `piece_bytes`.
     """
+    with open_in_place(path, format_path(path)) as unbuffered:
+        stream = io.BufferedReader(cast(io.RawIOBase, unbuffered), min(piece_bytes, BUFFER_BYTES))
+        if start:
+            stream.seek(start - 1)
+            read_line(stream)
+        else:
+            reject_lfs_pointer(stream)
+        yield from _scan_stream(file, stream, range(start + piece_bytes, stop + piece_bytes, piece_bytes))
+
+
+@contextmanager
+def open_in_place(path: str, where: str) -> Iterator[BinaryIO]:
+    """Opens a file for random access. Failures within the block become a DataError about `where`."""
     try:
-        with as_os_error(), open_random_access(path) as unbuffered:
-            stream = io.BufferedReader(cast(io.RawIOBase, unbuffered), min(piece_bytes, BUFFER_BYTES))
-            if start:
-                stream.seek(start - 1)
-                read_line(stream)
-            else:
-                reject_lfs_pointer(stream)
-            yield from _scan_stream(file, stream, range(start + piece_bytes, stop + piece_bytes, piece_bytes))
+        with as_os_error(), open_random_access(path) as stream:
+            yield stream
     except RowProblem as problem:
-        raise DataError(format_path(path), str(problem)) from None
+        raise DataError(where, str(problem)) from None
     except OSError as error:
-        raise DataError(format_path(path), f"cannot be read: {error}.") from None
+        raise DataError(where, f"cannot be read: {describe_io_error(error)}.") from None
 
 
 def _scan_stream(file: int, stream: BinaryIO, borders: Iterable[int]) -> Iterator[DataPiece]:
@@ -127,12 +157,9 @@ def _build_copy(file: int, rows: list[RawRow], size: int) -> tuple[DataPiece, by
 def read_range(piece: DataPiece, path: str) -> bytes:
     """Returns the content of a piece that is a range of bytes. Raises DataError if it has changed."""
     assert piece.offset is not None
-    try:
-        with as_os_error(), open_random_access(path) as stream:
-            stream.seek(piece.offset)
-            content = bytes(stream.read(piece.num_bytes))
-    except OSError as error:
-        raise DataError(piece.describe(path), f"cannot be read: {error}.") from None
+    with open_in_place(path, piece.describe(path)) as stream:
+        stream.seek(piece.offset)
+        content = bytes(stream.read(piece.num_bytes))
     if _hash(content) != piece.digest:
         raise make_change_error(piece, path)
     return content
@@ -143,12 +170,26 @@ def make_change_error(piece: DataPiece, path: str) -> DataError:
     return DataError(piece.describe(path), "has changed since the run started.", "Restore the file.")
 
 
-def parse_piece(piece: DataPiece, content: bytes) -> pa.Table:
-    """Returns the rows of a piece as RAW_SCHEMA."""
-    if piece.offset is None:
-        return set_file(decode_table(content), piece.file)
-    rows = split_lines(io.BytesIO(content), first_index=piece.first_index, first_line=piece.first_line)
-    return build_raw_table(piece.file, list(rows))
+def encode_columns(table: pa.Table, indices: np.ndarray) -> bytes:
+    """Returns the content of a Parquet piece: its rows' indices in the file, and the file's own columns. Converting
+    them is left to `parse_piece`, because reads may be tied to one node."""
+    return encode_table(table.add_column(0, "index", pa.array(indices)))
+
+
+def parse_piece(piece: DataPiece, content: bytes, indices: np.ndarray | None = None) -> pa.Table:
+    """Returns the rows of a piece as RAW_SCHEMA. indices: to get only the rows with these indices in the file."""
+    if piece.row_group is not None:
+        table = decode_table(content)
+        if indices is not None:
+            table = table.filter(np.isin(table.column(0), indices))
+        rows = zip(read_record_batches(table.remove_column(0).to_batches()), table.column(0).to_pylist(), strict=True)
+        return build_raw_table(piece.file, [replace(row, index=index) for row, index in rows])
+    if piece.offset is not None:
+        lines = split_lines(io.BytesIO(content), first_index=piece.first_index, first_line=piece.first_line)
+        table = build_raw_table(piece.file, list(lines))
+    else:
+        table = set_file(decode_table(content), piece.file)
+    return table if indices is None else table.filter(np.isin(table["index"], indices))
 
 
 def _hash(content: bytes) -> str:

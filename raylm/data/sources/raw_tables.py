@@ -1,6 +1,5 @@
 """Selects the rows of dataset files with `data.sample` and `data.max_rows`, and collects them in Arrow tables."""
 
-import random
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -28,11 +27,9 @@ BATCH_ROWS = 1024
 _BATCH_BYTES = 8 * 2**20
 
 
-def read_files(
-    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, seed: int
-) -> Iterator[pa.Table]:
+def read_files(file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig) -> Iterator[pa.Table]:
     """Yields the selected rows of files as RAW_SCHEMA, in batches. The last batch of a file can be empty."""
-    for file_index, rows in select_rows(file_indices, files, config, seed):
+    for file_index, rows in select_rows(file_indices, files, config):
         batch: list[RawRow] = []
         size = 0
         for row in rows:
@@ -46,23 +43,34 @@ def read_files(
 
 
 def select_rows(
-    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig, seed: int
+    file_indices: Iterable[int], files: Sequence[SourceFile], config: DataConfig
 ) -> Iterator[tuple[int, Iterator[RawRow]]]:
     """Yields the index of each file with its selected rows, which must be read before the next file.
 
-    `data.sample` selects by the seed and the index of the file. `data.max_rows` limits the rows of each dataset.
+    `data.max_rows` limits the rows of each dataset.
     """
     num_rows: Counter[int] = Counter()
 
     def select(file_index: int) -> Iterator[RawRow]:
         file = files[file_index]
-        draw = random.Random(f"{seed} {file_index}").random
-        sampled = (row for row in read_rows(file.path, file.options) if row.text is None or draw() < config.sample)
+        draw = make_sample_generator(config, file_index, file.options.start).random
+        sampled = (row for row in read_rows(file.path, file.options) if row.index < 0 or draw() < config.sample)
         for row in islice(sampled, config.max_rows and config.max_rows - num_rows[file.source]):
             num_rows[file.source] += 1
             yield row
 
     return ((file_index, select(file_index)) for file_index in file_indices)
+
+
+def make_sample_generator(config: DataConfig, file_index: int, first_index: int) -> np.random.Generator:
+    """Returns the generator that draws one number per row of a file, from any row on. `data.sample` selects the rows
+    whose number is below it."""
+    return np.random.Generator(np.random.PCG64([config.split_seed, file_index]).advance(first_index))
+
+
+def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
+    """Returns an int64 for each row, from the index of its file and its index in the file."""
+    return (np.asarray(files, np.int64) << 32) | np.asarray(indices, np.int64)
 
 
 def build_raw_table(file: int, rows: Sequence[RawRow]) -> pa.Table:

@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 MAX_ROW_BYTES = 64 * 2**20
-_PARQUET_ROWS = 16
+PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
+"""With a buffer, Arrow reads one page at a time instead of a complete row group."""
+PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
 _HEADER_CHARS = 2**16
 """Characters of a CSV file's first line that determine its separator."""
@@ -70,6 +72,8 @@ class ReadOptions:
     split: str = "train"
     revision: str | None = None
     streaming: bool = True
+    start: int = 0
+    stop: int | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -246,9 +250,8 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
 
     with open_random_access(path) as stream:
         reject_lfs_pointer(stream)
-        # With a buffer, Arrow reads one page at a time instead of a complete row group.
-        file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
-        yield from _read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+        file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
+        yield from read_record_batches(file.iter_batches(batch_size=PARQUET_ROWS, use_threads=False))
 
 
 def _read_arrow(path: str) -> Iterator[RawRow]:
@@ -264,7 +267,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
             stream.seek(0)
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
-        yield from _read_record_batches(batches)
+        yield from read_record_batches(batches)
 
 
 def reject_lfs_pointer(stream: BinaryIO) -> None:
@@ -274,7 +277,7 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
     stream.seek(0)
 
 
-def _read_record_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator[RawRow]:
+def read_record_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator[RawRow]:
     numbers = itertools.count()
     for batch in batches:
         size = 64 if batch.nbytes <= MAX_ROW_BYTES else 1

@@ -1,15 +1,7 @@
-"""Converts the content of a piece to tokens, in this process or in tasks of Ray Data.
+"""Converts the content of a piece to tokens, in this process or in a Ray Data task (data/pipeline.py)."""
 
-The tasks are functions and not actors. Ray repeats a function whose node is lost, and reuses its process, which keeps
-the tokenizer. So an execution starts within a second, and each window can have its own.
-"""
-
-import gc
-import json
-from collections.abc import Iterator, Sequence
-from dataclasses import astuple, dataclass
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -18,19 +10,18 @@ from raylm.config.data import DataConfig
 from raylm.data.cache import compute_key, encode_table
 from raylm.data.formats.content import PromptUse
 from raylm.data.sources.advice import DATASET_ADVICE
-from raylm.data.sources.pieces import DataPiece, parse_piece
+from raylm.data.sources.pieces import parse_piece
 from raylm.data.sources.raw_tables import BATCH_ROWS
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.windows import PiecePart
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer, load_template
-from raylm.utils.cluster import set_default_variables, stream_tasks
 
 if TYPE_CHECKING:
-    from ray import ObjectRef
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 23
+TOKENS_VERSION = 30
 """Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
 
 
@@ -75,14 +66,14 @@ class TokenizerSettings:
 
 @dataclass(frozen=True, slots=True)
 class PieceTokens:
-    """The tokens of a piece.
+    """The tokens of a whole piece, or only of the part that a window needs.
 
     encoded: TOKENS_SCHEMA or PROMPTS_SCHEMA, from `encode_table`.
     may_cache: False if they depend on something that can change while the piece stays the same: on image files, or on
     the path of the dataset, which the advice for a rejected row repeats.
     """
 
-    piece: DataPiece
+    part: PiecePart
     encoded: bytes
     may_cache: bool
 
@@ -99,50 +90,23 @@ class PieceTokenizer:
         else:
             self._rows = build_row_tokenizer(*arguments)
 
-    def tokenize(self, piece: DataPiece, content: bytes) -> PieceTokens:
-        """Returns the tokens of all rows of a piece, and the reasons why rows cannot be used."""
-        rows = parse_piece(piece, content)
+    def tokenize(self, part: PiecePart, content: bytes) -> PieceTokens:
+        """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.
+
+        The rows outside `part` are tokenized too, so that other windows find them in the cache. Image datasets are the
+        exception: they aren't cached, and checking their images is slow.
+        """
+        rows = parse_piece(part.piece, content)
+        own_rows = rows.take(part.list_rows())
         count_before = self._count_rows_with_images()
+        self._rows.tokenize(own_rows.slice(0, 1))
+        if self._count_rows_with_images() > count_before:
+            rows = own_rows
         tables = [self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in range(0, rows.num_rows, BATCH_ROWS)]
         has_images = self._count_rows_with_images() > count_before
         table = pa.concat_tables(tables)
         has_advice = pc.any(pc.match_substring(table["problem"], DATASET_ADVICE)).as_py()
-        return PieceTokens(piece, encode_table(table), may_cache=not (has_images or has_advice))
+        return PieceTokens(part, encode_table(table), may_cache=not (has_images or has_advice))
 
     def _count_rows_with_images(self) -> int:
         return self._rows.num_rows_with_images if isinstance(self._rows, RowTokenizer) else 0
-
-
-def tokenize_in_tasks(
-    settings: "ObjectRef[TokenizerSettings]",
-    pieces: Sequence[tuple[DataPiece, bytes]],
-    *,
-    name: str,
-    is_background: bool,
-) -> Iterator[PieceTokens]:
-    """Tokenizes pieces with one execution of Ray Data, and yields them in any order.
-
-    pieces: each with its content.
-    name, is_background: see `stream_tasks`.
-    """
-
-    def tokenize_piece(item: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        tokenizer = _load_tokenizer(settings)
-        gc.disable()  # garbage collection would take a fifth of the time
-        try:
-            with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # else each task uses all cores
-                tokens = tokenizer.tokenize(DataPiece(*json.loads(item["piece"])), item["content"])
-        finally:
-            gc.enable()
-        yield {"piece": item["piece"], "encoded": tokens.encoded, "may_cache": tokens.may_cache}
-
-    items = [{"piece": json.dumps(astuple(piece)), "content": content} for piece, content in pieces]
-    for result in stream_tasks(tokenize_piece, items, name=name, is_background=is_background):
-        yield PieceTokens(DataPiece(*json.loads(result["piece"])), result["encoded"], result["may_cache"])
-
-
-@lru_cache(maxsize=2)
-def _load_tokenizer(settings: "ObjectRef[TokenizerSettings]") -> PieceTokenizer:
-    import ray
-
-    return PieceTokenizer(ray.get(settings))

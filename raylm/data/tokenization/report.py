@@ -33,7 +33,9 @@ from raylm.utils.formatting import format_count, join_names
 logger = logging.getLogger(__name__)
 
 FIX_ROW = "Fix the row, or set data.on_bad_row=quarantine."
-_STORED_HEAD = ("file", "index", "line", "first", "value")
+CONTENT_COLUMNS = ["file", "index", "line", "omitted", "content_columns"]
+"""The columns of HEAD_SCHEMA that reveal unused content."""
+_STORED_HEAD = ("file", "index", "line", "whole", "first", "value")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
@@ -295,7 +297,7 @@ def _find_unused_content(
     if not names:
         return ()
     counters: dict[int, ContentCounter] = {}
-    for batch in rows.select(["file", "index", "line", "omitted", "content_columns"]).to_batches(max_chunksize=2**16):
+    for batch in rows.select(CONTENT_COLUMNS).to_batches(max_chunksize=2**16):
         for row in batch.to_pylist():
             if row["file"] not in counters:
                 counters[row["file"]] = ContentCounter(files[row["file"]], prompts)

@@ -166,17 +166,10 @@ class RowRenderer:
         them.
         """
         template = self._template
-        if template is None:
+        texts = row.find_prompt_and_completion()
+        if template is None or texts is None:
             return []
-        if row.kind == "text2text":
-            prompt, completion = row.text_pair
-        elif row.kind == "conversation" and row.has_text_prompt and row.fields.keys() == {"messages"}:
-            messages = row.fields["messages"]
-            if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
-                return []
-            prompt, completion = (message["content"] for message in messages)
-        else:
-            return []
+        prompt, completion = texts
         if not template.is_rendered_prompt(prompt):
             return []
         end_tokens = template.get_end_tokens()

@@ -5,7 +5,7 @@ Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
+from raylm.data.formats.hashes import RowHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
@@ -36,6 +37,7 @@ HEAD_SCHEMA = pa.schema(
         ("loss_tokens", pa.int32()),
         ("digest", pa.uint64()),
         ("prompt", pa.uint64()),
+        ("whole", pa.uint64()),
         ("kind", pa.string()),
         ("first", pa.int32()),
         ("value", pa.float32()),
@@ -50,7 +52,7 @@ HEAD_SCHEMA = pa.schema(
 
 length: number of tokens, also of a row that is too long and has no tokens here.
 digest: equal for equal tokens.
-prompt: equal for rows with equal tokens before the last assistant turn, and for equal texts.
+prompt, whole: see RowHashes.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
@@ -83,6 +85,7 @@ class _TokenizedRow:
     sequences: list[TokenSequence]
     omitted: list[str]
     first_length: int = 0
+    hashes: RowHashes = field(default_factory=RowHashes)
 
 
 class RowTokenizer:
@@ -133,6 +136,8 @@ class RowTokenizer:
                 kind = rendered.conversations.kind
                 value = rendered.conversations.value
                 tokenized = self._truncate_row(rendered, [next(encoded) for _ in rendered.sequences], row["file"])
+                assert isinstance(parsed, ParsedRow)
+                tokenized.hashes = hash_row(parsed, _list_image_digests(rendered))
             except Exception as error:
                 problem = as_row_problem(error)
             row_heads = _build_heads(row, tokenized, kind, value, problem)
@@ -312,7 +317,8 @@ def _build_heads(
         "kind": kind,
         "value": value,
         "first": tokenized.first_length,
-        "prompt": _compute_prompt_digest(tokenized),
+        "prompt": tokenized.hashes.prompt,
+        "whole": tokenized.hashes.whole,
         "reason": problem.reason if problem else "",
         "problem": str(problem or ""),
     }
@@ -367,14 +373,9 @@ def _compute_sequence_digest(tokens: TokenSequence, first_length: int, kind: str
     return digest
 
 
-def _compute_prompt_digest(row: _TokenizedRow) -> int:
-    """Returns a digest of the tokens before the last assistant turn of a row, or of all tokens of a text."""
-    last = row.sequences[-1]
-    # The position after the last change of the loss mask from False to True.
-    start = last.loss_mask[: row.first_length or None].tobytes().rfind(b"\0\1") + 1
-    if start > 1:
-        return compute_row_digest(last.input_ids[:start].tobytes(), last.images)
-    return compute_row_digest(np.concatenate([tokens.input_ids for tokens in row.sequences]).tobytes(), last.images)
+def _list_image_digests(row: RenderedRow) -> list[str]:
+    """Returns a digest of each image's content, before any truncation."""
+    return [segment.image.partition(" ")[0] for segment in row.renderings[0].sequences[-1] if segment.image]
 
 
 def _split_sequence(tokens: TokenSequence, limit: int) -> list[TokenSequence]:

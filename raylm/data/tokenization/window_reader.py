@@ -6,16 +6,13 @@ windows for any size of the data.
 """
 
 import logging
-import math
 import tempfile
-import threading
-from collections import deque
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -23,6 +20,7 @@ import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.cache import Cache, compute_key, decode_table, resolve_cache_root
+from raylm.data.pipeline import read_and_tokenize
 from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import set_file
@@ -33,9 +31,8 @@ from raylm.data.tokenization.piece_tokenizer import (
     PieceTokens,
     PromptOptions,
     TokenizerSettings,
-    tokenize_in_tasks,
 )
-from raylm.data.tokenization.report import DataReport, make_table
+from raylm.data.tokenization.report import CONTENT_COLUMNS, DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 
@@ -44,7 +41,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_MAX_CONCURRENT_WINDOWS = 4
+
+class _PartTokens(NamedTuple):
+    """The tokenized rows that a window takes from a piece, and the CONTENT_COLUMNS of all rows that were tokenized."""
+
+    rows: pa.Table
+    content: pa.Table
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,6 @@ def open_dataset(
     config: DataConfig,
     source: TokenizerSource,
     *,
-    seed: int,
     scratch: Path,
     prompts: PromptOptions | None = None,
     in_one_window: bool = False,
@@ -84,7 +85,7 @@ def open_dataset(
     """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing. Raises DataError and ModelError.
 
     files: those of `sources`.
-    seed, scratch: see PieceSource. The seed also selects the windows.
+    scratch: see PieceSource.
     prompts: set if the rows are read as prompts. They are not cached, because their tokens name the path of the file.
     in_one_window: whether to ignore `data.window_bytes`.
     """
@@ -97,10 +98,10 @@ def open_dataset(
     if cache:
         cache.create()
         keys = settings.compute_keys(tokenizer)
-    piece_source = PieceSource(tuple(files), config, seed, scratch)
+    piece_source = PieceSource(tuple(files), config, scratch)
     pieces = piece_source.list_pieces()
     window_bytes = None if in_one_window else config.window_bytes
-    windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=seed)
+    windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=config.split_seed)
     return WindowedDataset(tuple(sources), piece_source, pieces, windows, settings, keys, cache)
 
 
@@ -109,7 +110,6 @@ def tokenize_files(
     config: DataConfig,
     source: TokenizerSource,
     *,
-    seed: int = 0,
     files: Sequence[SourceFile] = (),
     prompts: PromptOptions | None = None,
 ) -> tuple[TokenTable, DataReport]:
@@ -122,13 +122,13 @@ def tokenize_files(
     files = files or list_files(sources)
     with tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch:
         dataset = open_dataset(
-            sources, files, config, source, seed=seed, scratch=Path(scratch), prompts=prompts, in_one_window=True
+            sources, files, config, source, scratch=Path(scratch), prompts=prompts, in_one_window=True
         )
         return WindowReader(dataset, "raylm-eval").read(0)
 
 
 class WindowReader:
-    """Returns the tokens of windows. Several threads can use it. Needs Ray if more than one piece is not cached."""
+    """Returns the tokens of windows. Needs Ray if more than one piece is not cached."""
 
     def __init__(
         self,
@@ -139,7 +139,7 @@ class WindowReader:
         wrong_kinds: Mapping[str, str] | None = None,
     ) -> None:
         """name: of its executions in Ray's dashboard, before the number of the window.
-        is_background: whether workers train at the same time (see `stream_tasks`).
+        is_background: whether workers train at the same time.
         wrong_kinds: kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
         malformed, so that a run that has started can skip them.
         """
@@ -147,9 +147,7 @@ class WindowReader:
         self._name = name
         self._is_background = is_background
         self._rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
-        self._lock = threading.Lock()
         self._wrong_kinds = wrong_kinds or {}
-        self._is_cancelled = False
         self._has_warned = False
         self.num_tokenized = 0
         """Number of pieces that were not in the cache so far."""
@@ -161,78 +159,57 @@ class WindowReader:
         """
         dataset = self._dataset
         parts = dataset.windows[number]
-        tables = self._read_cached([part.piece for part in parts])
-        missing = [part.piece for part in parts if part.piece not in tables]
+        found = self._read_cached(parts)
+        missing = [part for part in parts if part not in found]
         if parts and not missing and number == 0 and dataset.cache:
             logger.info("reading tokenized rows from the cache %s", dataset.cache.where)
         for tokens in self._tokenize(missing, number):
             self._store(tokens)
-            tables[tokens.piece] = decode_table(tokens.encoded)
-            if self._is_cancelled:
-                raise CancelledError
-        whole_blocks = [set_file(tables[part.piece], part.piece.file) for part in parts]
-        blocks = list(map(_select_part, whole_blocks, parts))
+            found[tokens.part] = _select_part(tokens.encoded, tokens.part)
+        blocks = [found[part].rows for part in parts]
+        whole_blocks = [found[part].content for part in parts]
         if number:
             blocks = [_reject_kinds(block, self._wrong_kinds) for block in blocks]
         use = dataset.settings.prompts.use if dataset.settings.prompts else None
         table, report = make_table(blocks, dataset.settings.files, dataset.sources, use, whole_blocks=whole_blocks)
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
-    def read_all(self, first: int = 0) -> Generator[tuple[TokenTable, DataReport], None, None]:
-        """Yields the results of `read` from a window on. Reads several windows at once, so that all CPUs have work.
-
-        If it is closed early, as after ctrl-c, the other windows stop after their next piece, and the reader is spent.
-        """
-        import ray
-
-        windows = self._dataset.windows
-        num_cpus = ray.cluster_resources().get("CPU", 1)
-        num_threads = min(_MAX_CONCURRENT_WINDOWS, 1 + math.floor(2 * num_cpus / max(1, len(windows[0]))))
-        pending: deque[Future[tuple[TokenTable, DataReport]]] = deque()
-        with ThreadPoolExecutor(num_threads, "raylm-windows") as threads:
-            try:
-                for number in range(first, len(windows)):
-                    pending.append(threads.submit(self.read, number))
-                    if len(pending) == num_threads:
-                        yield pending.popleft().result()
-                while pending:
-                    yield pending.popleft().result()
-            except BaseException:
-                self._is_cancelled = True
-                raise
+    def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
+        """Yields the results of `read` from a window on."""
+        return map(self.read, range(first, len(self._dataset.windows)))
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""
-        pieces = [part.piece for part in self._dataset.windows[number]]
-        cached = self._read_cached(pieces)
-        return self._is_small([piece for piece in pieces if piece not in cached])
+        parts = self._dataset.windows[number]
+        cached = self._read_cached(parts)
+        return self._is_small([part for part in parts if part not in cached])
 
-    def _read_cached(self, pieces: Sequence[DataPiece]) -> dict[DataPiece, pa.Table]:
+    def _read_cached(self, parts: Sequence[PiecePart]) -> dict[PiecePart, _PartTokens]:
         cache = self._dataset.cache
         if cache is None:
             return {}
 
-        def read(piece: DataPiece) -> pa.Table | None:
-            encoded = cache.read(self._get_name(piece))
-            return None if encoded is None else decode_table(encoded)
+        def read(part: PiecePart) -> _PartTokens | None:
+            encoded = cache.read(self._get_name(part.piece))
+            return None if encoded is None else _select_part(encoded, part)
 
         with ThreadPoolExecutor(READ_THREADS) as threads:
-            tables = zip(pieces, threads.map(read, pieces), strict=True)
-            return {piece: table for piece, table in tables if table is not None}
+            results = zip(parts, threads.map(read, parts), strict=True)
+            return {part: tokens for part, tokens in results if tokens is not None}
 
-    def _is_small(self, pieces: Sequence[DataPiece]) -> bool:
-        """Returns whether tokenizing the pieces takes less time than the start of a process."""
-        return is_small(pieces, self._dataset.settings.config.piece_bytes)
+    def _is_small(self, parts: Sequence[PiecePart]) -> bool:
+        """Returns whether tokenizing the parts' pieces takes less time than starting a process."""
+        return is_small([part.piece for part in parts], self._dataset.settings.config.piece_bytes)
 
-    def _tokenize(self, pieces: Sequence[DataPiece], number: int) -> Iterator[PieceTokens]:
-        """Yields the tokens of pieces of a window, in any order."""
-        contents = list(zip(pieces, self._dataset.piece_source.read_contents(pieces), strict=True))
-        with self._lock:
-            self.num_tokenized += len(pieces)
-            if self._is_small(pieces):
-                return iter([self._tokenizer.tokenize(piece, content) for piece, content in contents])
-            settings = self._settings
-        return tokenize_in_tasks(settings, contents, name=f"{self._name}-{number}", is_background=self._is_background)
+    def _tokenize(self, parts: Sequence[PiecePart], number: int) -> Iterator[PieceTokens]:
+        """Yields the tokens for some parts of a window, in any order."""
+        source = self._dataset.piece_source
+        self.num_tokenized += len(parts)
+        if self._is_small(parts):
+            reads = source.read_pieces([part.piece for part in parts])
+            return (self._tokenizer.tokenize(part, read.content) for part, read in zip(parts, reads, strict=True))
+        name = f"{self._name}-{number}"
+        return read_and_tokenize(parts, source, self._settings, name=name, is_background=self._is_background)
 
     def _store(self, tokens: PieceTokens) -> None:
         """Writes tokens to the cache. If the disk is full, the run continues without it."""
@@ -240,7 +217,7 @@ class WindowReader:
         if cache is None or not tokens.may_cache:
             return
         try:
-            cache.write(self._get_name(tokens.piece), tokens.encoded)
+            cache.write(self._get_name(tokens.part.piece), tokens.encoded)
         except OSError as error:
             if not self._has_warned:
                 logger.warning("%s: cannot write the cache, so these rows are tokenized again: %s", cache.where, error)
@@ -270,9 +247,11 @@ def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
     return block
 
 
-def _select_part(table: pa.Table, part: PiecePart) -> pa.Table:
-    """Returns the sequences of some rows of a piece. A row can have several."""
-    row_starts = np.flatnonzero(np.diff(np.asarray(table["index"]), prepend=-1, append=-1))
-    start = row_starts[part.start]
-    stop = row_starts[part.stop]
-    return table.slice(start, stop - start)
+def _select_part(encoded: bytes, part: PiecePart) -> _PartTokens:
+    """Returns a part's sequences from `PieceTokens.encoded`. A row can have several."""
+    table = set_file(decode_table(encoded), part.piece.file)
+    content = table.select(CONTENT_COLUMNS)
+    indices, row_of_sequence = np.unique(table["index"], return_inverse=True)
+    if len(indices) > part.stop - part.start:
+        table = table.filter(np.isin(row_of_sequence, part.list_rows()))
+    return _PartTokens(table, content)

@@ -62,10 +62,10 @@ def plan_training(
         precision = "bf16"
     else:
         precision = resolve_precision(config.training.precision, device)
-    data = estimate_dataset(config.data.train, config.data, source, seed=config.split_seed, where="data.train")
+    data = estimate_dataset(config.data.train, config.data, source, where="data.train")
     data.report.check_kind("data.train", config.objective)
     if config.data.eval:
-        evaluated = estimate_dataset(config.data.eval, config.data, source, seed=config.split_seed, where="data.eval")
+        evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval")
         if evaluated.exact:
             plan_evaluation(config, evaluated.table.lengths, evaluated.table.weights.sources)
     workers = config.cluster.max_workers

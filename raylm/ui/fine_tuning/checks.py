@@ -64,7 +64,7 @@ def _check_files(resolved: "ResolvedRun", files: "Sequence[SourceFile]") -> "Dat
     assert file.dataset is not None
     data = resolved.config.data
     tokenizer = build_row_tokenizer(files, data, resolved.tokenizer)
-    heads = [tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files([0], files, data, seed=0)]
+    heads = [tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files([0], files, data)]
     _, report = make_table(heads, files, [file.dataset])
     report.check(file.path, on_bad_row=data.on_bad_row, max_bad_ratio=data.max_bad_ratio)
     report.check_kind(file.path, resolved.config.objective)

@@ -36,7 +36,7 @@ def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[
     rows: list[list[int]] = []
     problem = "There are no rows."
     for file_index in file_indices:
-        raw = next(read_files([file_index], files, config, seed=0))
+        raw = next(read_files([file_index], files, config))
         sequences = tokenizer.tokenize(raw).select(["input_ids", "reason", "problem"]).to_pylist()
         problem = next((f"A row {row['problem']}" for row in sequences if row["reason"]), problem)
         if all(row["reason"] for row in sequences):

@@ -1,10 +1,13 @@
+import hashlib
 import json
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
+from PIL import Image
 
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
@@ -13,47 +16,42 @@ from raylm.data.batching.split import select_held_out
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import SourceWeights, TokenTable
+from raylm.data.tokenization.window_reader import tokenize_files
+from raylm.errors import DataError
 from raylm.training.datasets import open_reader, prepare_data, select_training_rows
 from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.resolve import resolve
-from tests.data.support import chat
+from tests.data.support import bot, chat, user, write_rows
 
-DIGESTS = np.random.default_rng(1).integers(2**63, size=1000).astype(np.uint64)
+HASHES = np.random.default_rng(1).integers(2**64, size=1000, dtype=np.uint64)
 ROWS = np.arange(1000)
 Rows = set[tuple[int, int]]
 
 
-def _table(rows: np.ndarray, digests: np.ndarray, prompts: np.ndarray | None = None) -> TokenTable:
-    nothing = np.zeros(len(rows), np.int32)
-    prompts = digests if prompts is None else prompts
-    return TokenTable(nothing, rows, digests, prompts, SourceWeights(nothing, np.ones(1)), pa.table({}))
+def _table(whole: np.ndarray, prompts: np.ndarray | None = None, sources: np.ndarray | None = None) -> TokenTable:
+    zeros = np.zeros(len(whole), np.int32)
+    weights = SourceWeights(zeros if sources is None else sources, np.ones(2))
+    prompts = whole if prompts is None else prompts
+    return TokenTable(zeros, ROWS[: len(whole)], whole, prompts, weights, pa.table({"whole": whole}))
 
 
-def _select(table: TokenTable, ratio: float, *, seed: int, num_windows: int = 1) -> np.ndarray:
-    """Returns (n,) bool: True for the evaluation rows of a first window."""
-    return select_held_out(table, ratio, seed=seed, num_windows=num_windows).find(table)
+def _select(table: TokenTable, ratio: float) -> np.ndarray:
+    return select_held_out(table, ratio)[0].find(table)
 
 
-@pytest.mark.parametrize(("share", "count"), [(0.05, 50), (0.5, 500), (1e-6, 1)])
-def test_the_share_is_exact_and_follows_the_seed(share: float, count: int) -> None:
-    chosen = _select(_table(ROWS, DIGESTS), share, seed=3)
-    assert chosen.sum() == count
-    assert (chosen == _select(_table(ROWS, DIGESTS), share, seed=3)).all()
-    assert (chosen != _select(_table(ROWS, DIGESTS), share, seed=4)).any()
+@pytest.mark.parametrize(("ratio", "count"), [(1e-9, 1), (1 - 1e-9, 999)])
+def test_an_empty_side_gets_the_same_row_for_any_windows(ratio: float, count: int) -> None:
+    expected = _select(_table(HASHES), ratio)
+    assert expected.sum() == count
+    held_out, evaluated = select_held_out(_table(HASHES[:0]), ratio, map(_table, np.split(HASHES, 10)))
+    assert np.array_equal(held_out.find(_table(HASHES)), expected)
+    assert set() < set(evaluated.prompts) <= set(HASHES[expected])
 
 
-def test_the_order_of_rows_does_not_matter() -> None:
-    order = np.random.default_rng(2).permutation(1000)
-    chosen = _select(_table(ROWS, DIGESTS), 0.1, seed=0)
-    assert (_select(_table(ROWS, DIGESTS[order]), 0.1, seed=0) == chosen[order]).all()
-
-
-def test_copies_and_pieces_of_a_row_stay_together() -> None:
-    """Each row exists twice and has two sequences. The second sequence is the same in all rows."""
-    digests = np.stack([np.tile(DIGESTS[:100], 2), np.zeros(200, np.uint64)], axis=1).ravel()
-    chosen = _select(_table(np.repeat(np.arange(200), 2), digests), 0.2, seed=0).reshape(2, 100, 2)
-    assert chosen.sum() == 80
-    assert (chosen == chosen[:1, :, :1]).all()
+def test_later_windows_stay_unread_if_the_first_has_both_sides() -> None:
+    later = iter([_table(HASHES[500:])])
+    select_held_out(_table(HASHES[:500]), 0.1, later)
+    assert len(list(later)) == 1
 
 
 def _make_rows(kind: str, prompt: str) -> list[dict[str, Any]]:
@@ -77,58 +75,107 @@ def test_all_completions_of_a_prompt_are_on_the_same_side(tiny_model_dir: Path, 
     rows = [*(first for first, _ in prompts), *(second for _, second in reversed(prompts))]
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     section = DataConfig.model_validate({"train": str(tmp_path / "a.jsonl"), "eval_ratio": 0.2, "cache": False})
-    found = estimate_dataset(
-        section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), seed=0, where="data.train"
-    )
+    found = estimate_dataset(section.train, section, TokenizerSource(str(tiny_model_dir), "tiny"), where="data.train")
     _, counts = np.unique(found.table.lengths, return_counts=True)
-    assert counts.tolist() == [2] * 80
-
-
-def test_rows_with_a_fixed_instruction_can_be_divided() -> None:
-    """Otherwise all of them would be held out, or none."""
-    prompts = np.where(ROWS < 500, 1, ROWS).astype(np.uint64)
-    chosen = _select(_table(ROWS, DIGESTS, prompts), 0.1, seed=0)
-    assert 80 < chosen.sum() < 120
-    assert 20 < chosen[:500].sum() < 80
+    hashes = [hashlib.blake2b(b"a" * number, digest_size=8).digest() for number in range(1, 101)]
+    assert counts.tolist() == [2] * sum(int.from_bytes(value, "little") >= 0.2 * 2**64 for value in hashes)
 
 
 @pytest.mark.parametrize(
-    ("ratio", "num_windows", "count"), [(0.01, 7, 70), (0.1, 5, 500), (0.1, 6, 500), (0.7, 3, 700), (1e-6, 3, 1)]
+    ("num_repeats", "is_own_dataset", "is_divided"),
+    [(101, False, True), (100, False, False), (60, True, True), (16, True, False)],
 )
-def test_the_first_window_has_the_rows_for_all_windows(ratio: float, num_windows: int, count: int) -> None:
-    """But it keeps half of its rows for training."""
-    assert _select(_table(ROWS, DIGESTS), ratio, seed=0, num_windows=num_windows).sum() == count
+def test_rows_with_a_fixed_instruction_are_divided(num_repeats: int, is_own_dataset: bool, is_divided: bool) -> None:
+    is_repeat = num_repeats > ROWS
+    table = _table(HASHES, np.where(is_repeat, 1, HASHES), (is_repeat & is_own_dataset).astype(np.int32))
+    is_low = HASHES < 0.1 * 2**64
+    assert np.array_equal(_select(table, 0.1), is_low if is_divided else is_low | is_repeat)
 
 
-@pytest.mark.parametrize(("ratio", "count"), [(0.01, 10_000), (0.3, 12_000)])
-def test_a_large_window_gives_at_most_10000_rows_for_the_other_windows(ratio: float, count: int) -> None:
-    rows = np.arange(40_000)
-    assert _select(_table(rows, rows.astype(np.uint64)), ratio, seed=0, num_windows=40).sum() == count
+def _configure(model: Path, train: object, **data: object) -> TrainConfig:
+    train = str(train) if isinstance(train, Path) else train
+    settings = {"model.path": str(model), "training.max_steps": 2, "data": {"train": train, "eval_ratio": 0.2, **data}}
+    return load_config(TrainConfig, settings)
 
 
-def test_later_windows_lose_exactly_the_rows_with_an_evaluation_prompt() -> None:
-    """The later window has other completions for 200 prompts of the first, and 300 new prompts."""
-    first = _table(ROWS[:500], DIGESTS[:500] + 1, DIGESTS[:500])
-    later = _table(ROWS[:500], DIGESTS[300:800] + 2, DIGESTS[300:800])
-    held_out = select_held_out(first, 0.1, seed=0, num_windows=2)
-    expected = [*held_out.find(first)[300:], *[False] * 300]
-    assert held_out.find(later).tolist() == expected
-    assert any(expected)
+@pytest.mark.parametrize("kind", ["conversations", "fixed instruction", "texts", "tokens"])
+def test_the_same_rows_are_held_out_in_every_run(
+    tiny_model_dir: Path, vision_model_dir: Path, tmp_path: Path, kind: str
+) -> None:
+    """The vision model has another tokenizer and chat template."""
+    make_row = {
+        "conversations": lambda number: chat(f"question {number}", "answer " * 20),
+        "fixed instruction": lambda number: chat("Write.", f"{number} " * 50),
+        "texts": lambda number: {"text": f"text {number} " * 20},
+        "tokens": lambda number: {"input_ids": [5 + number] * 150},
+    }[kind]
+    file = write_rows(tmp_path / "a.jsonl", map(make_row, range(100)))
+    trained, evaluated = _list_rows(_configure(tiny_model_dir, file), tmp_path)
+    assert 10 <= len(evaluated) == 100 - len(trained) <= 30
+    for overrides in (
+        {"run.seed": 7, "data.split_seed": 8, "data.window_bytes": 4000},
+        {"model.path": str(vision_model_dir), "data.system": "Be brief."},
+        {"data.max_seq_len": 64, "data.truncation": "keep_start"},
+    ):
+        assert _list_rows(load_config(TrainConfig, _configure(tiny_model_dir, file), overrides), tmp_path)[0] == trained
+    write_rows(file, map(make_row, range(130)))
+    assert {row for row in _list_rows(_configure(tiny_model_dir, file), tmp_path)[1] if row[1] < 100} == evaluated
 
 
-def test_with_a_fixed_instruction_later_windows_lose_only_copies() -> None:
-    prompts = np.ones(500, np.uint64)
-    first = _table(ROWS[:500], DIGESTS[:500], prompts)
-    held_out = select_held_out(first, 0.1, seed=0, num_windows=2)
-    expected = [*held_out.find(first)[300:], *[False] * 300]
-    assert held_out.find(_table(ROWS[:500], DIGESTS[300:800], prompts)).tolist() == expected
-    assert any(expected)
+def test_repeated_prompts_cost_no_more_rows_with_more_windows(tiny_model_dir: Path, tmp_path: Path) -> None:
+    file = write_rows(tmp_path / "a.jsonl", [{"input": f"question {n % 500}", "output": str(n)} for n in range(8000)])
+    sizes = [file.stat().st_size // count + 1 for count in (1, 8)]
+    one, eight = (
+        _list_rows(_configure(tiny_model_dir, file, eval_ratio=0.01, window_bytes=size), tmp_path)[0] for size in sizes
+    )
+    assert one == eight
+    assert 8000 - len(one) == pytest.approx(80, abs=48)
 
 
-def test_a_window_without_rows_has_no_evaluation_rows() -> None:
-    empty = _table(ROWS[:0], DIGESTS[:0])
-    assert not select_held_out(empty, 0.1, seed=0).find(_table(ROWS, DIGESTS)).any()
-    assert select_held_out(_table(ROWS, DIGESTS), 0.1, seed=0).find(empty).tolist() == []
+def test_an_image_is_part_of_the_prompt(vision_model_dir: Path, tmp_path: Path) -> None:
+    """Rows n and n + 30 show the same picture, from different files."""
+    for number in range(60):
+        Image.new("RGB", (8, 8), (number % 30, 0, 0)).save(tmp_path / f"{number}.bmp")
+    rows = [{**chat("<image>What?", str(number)), "images": [f"{number}.bmp"]} for number in range(60)]
+    _, evaluated = _list_rows(_configure(vision_model_dir, write_rows(tmp_path / "a.jsonl", rows)), tmp_path)
+    assert 2 < len(evaluated) < 30
+    assert evaluated == {(0, (index + 30) % 60) for _, index in evaluated}
+
+
+@pytest.mark.parametrize("has_images", [False, True])
+def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
+    tiny_model_dir: Path, vision_model_dir: Path, tmp_path: Path, has_images: bool
+) -> None:
+    rows = []
+    for n in range(8):
+        rows += [
+            {"text": f"text {n}"},
+            {"prompt": f"start {n}", "completion": " end"},
+            {"prompt": f"<|im_start|>user\n{n}<|im_end|>\n<|im_start|>assistant\n", "response": "rendered"},
+            {"instruction": f"do {n}", "output": "done", "system": "Obey."},
+            {"messages": [user(f"é {n}"), bot("skipped", weight=0), user("again"), {"role": "bot", "content": "yes"}]},
+        ]
+    if has_images:
+        rows = [{**chat(f"a <image> {n}", "red"), "images": ["a.png"]} for n in range(8)]
+    mixed = write_rows(tmp_path / "in" / "a.jsonl", rows)
+    Image.new("RGB", (8, 8)).save(tmp_path / "in" / "a.png")
+    table_file = tmp_path / "in" / "b.parquet"
+    pq.write_table(pa.table({"q": list("abcdefgh"), "a": list("12345678")}), table_file)
+    train = [str(mixed), {"path": str(table_file), "columns": {"question": "q", "answer": "a"}}]
+    model = vision_model_dir if has_images else tiny_model_dir
+    resolved = resolve(_configure(model, train, eval_ratio=0.7, role_map={"bot": "assistant"}))
+    evaluation = prepare_data(resolved, tmp_path, tmp_path).evaluation
+    assert evaluation
+    assert "input_ids" not in (tmp_path / "held-out.jsonl").read_text()
+    section = _configure(model, tmp_path / "held-out.jsonl").data
+    stored, _ = tokenize_files(section.train, section, resolved.tokenizer)
+    columns = ["input_ids", "loss_mask", "images"]
+    assert stored.stored.select(columns).to_pylist() == evaluation[0].stored.select(columns).to_pylist()
+
+
+def test_a_single_row_cannot_be_split(tiny_model_dir: Path, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"data\.eval_ratio: leaves no row to train on"):
+        _list_rows(_configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", [chat("a", "b")] * 3)), tmp_path)
 
 
 def _list_rows(config: TrainConfig, folder: Path) -> tuple[Rows, Rows]:
@@ -157,7 +204,7 @@ def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
         "run": {"dir": str(tmp_path / "run"), "seed": 3},
         "training.max_steps": 99,
     }
-    variants = [{"data.train_ratio": 0.25}, {"data.train_ratio": 0.5}, {"run.seed": 4, "data.split_seed": 3}]
+    variants = [{"data.train_ratio": 0.25}, {"data.train_ratio": 0.5}, {"run.seed": 4}]
     full, held_out = _list_rows(load_config(TrainConfig, training), tmp_path)
     parts = [_list_rows(load_config(TrainConfig, training, overrides), tmp_path) for overrides in variants]
     quarter, half, reseeded = (rows for rows, _ in parts)
@@ -167,14 +214,14 @@ def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
     for file in (0, 1):
         counts = [sum(row_file == file for row_file, _ in rows) for rows in (quarter, half, full)]
         assert counts[:2] == pytest.approx([counts[2] / 4, counts[2] / 2], abs=2)
-    assert _list_rows(load_config(TrainConfig, training, {"run.seed": 4}), tmp_path)[1] != held_out
+    assert _list_rows(load_config(TrainConfig, training, {"data.split_seed": 4}), tmp_path)[1] != held_out
 
 
 def test_the_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
     training = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl"}
     plain = compute_settings_fingerprint(load_config(TrainConfig, training))["data"]
-    changed = load_config(TrainConfig, training, {"data.train_ratio": 0.5, "data.split_seed": 0})
+    changed = load_config(TrainConfig, training, {"data.train_ratio": 0.5, "data.split_seed": 1})
     assert compute_settings_fingerprint(changed)["data"].items() - plain.items() == {
         ("train_ratio", 0.5),
-        ("split_seed", 0),
+        ("split_seed", 1),
     }

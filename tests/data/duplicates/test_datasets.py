@@ -23,7 +23,7 @@ def test_ray_data_gives_the_signatures_of_this_process(ray_cluster: Any, tmp_pat
     results = []
     for options, num_pieces in (({}, range(1, 2)), ({"piece_bytes": 256, "window_bytes": 256}, range(17, 33))):
         config = DataConfig.model_validate({"train": str(file), "cache": False, **options})
-        with open_texts(list_files(config.train), config, seed=0) as texts:
+        with open_texts(list_files(config.train), config) as texts:
             assert len(texts.pieces) in num_pieces
             results.append(texts.sign(find_shared_text(texts.read_samples())))
             assert [row.text.prompt for row in texts.read_rows(np.array([30]))] == [rows[29]["messages"][0]["content"]]

@@ -60,13 +60,14 @@ def test_the_held_out_rows_are_those_of_the_training(tiny_model_dir: Path, tmp_p
     config = load_config(TrainConfig, {"model.path": str(tiny_model_dir), "data": data, **settings})
     prepared = prepare_data(resolve(config, needs_weights=False), tmp_path, tmp_path)
     assert len(prepared.dataset.windows) == (2 if window_bytes == 6000 else 1)
-    assert prepared.evaluation is not None
-    held_out = set(prepared.evaluation[0].stored["index"].to_pylist())
+    assert prepared.held_out is not None
     reader = WindowReader(prepared.dataset, "test")
     windows = [reader.read(number)[0] for number in range(len(prepared.dataset.windows))]
+    held_out_tables = [table.take(prepared.held_out.find(table)) for table in windows]
+    held_out = {index for table in held_out_tables for index in table.stored["index"].to_pylist()}
     trained = {index for table in windows for index in table.stored["index"].to_pylist()} - held_out
     expected = sorted(index for index in held_out if index < 40 and index ^ 1 in trained)
-    stats = compute_data_stats(config.data, TokenizerSource(str(tiny_model_dir), "tiny"), seed=5)
+    stats = compute_data_stats(config.data, TokenizerSource(str(tiny_model_dir), "tiny"))
     summary = stats["near_duplicates"]["data.eval_ratio"]
     assert (summary["count"], summary["rows"]) == (len(expected), len(held_out))
     assert [example["where"] for example in summary["examples"]] == [f"{file}: line {row + 1}" for row in expected[:3]]

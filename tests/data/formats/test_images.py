@@ -82,7 +82,7 @@ def _table(model: Path, data: Path, **options: Any) -> list[dict[str, Any]]:
     section = DataConfig.model_validate({"train": str(data), "max_seq_len": 256, **options})
     files = list_files(section.train)
     rows = build_row_tokenizer(files, section, TokenizerSource(str(model), "m"))
-    return [row for raw in read_files([0], files, section, 0) for row in rows.tokenize(raw).to_pylist()]
+    return [row for raw in read_files([0], files, section) for row in rows.tokenize(raw).to_pylist()]
 
 
 @pytest.mark.parametrize("is_split", [False, True])

@@ -150,7 +150,7 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
     reader: Any = build_row_tokenizer(files, section, source, text_only=True)
     if use:
         reader = PromptReader(files, section, source, max_tokens=4096, use=use)
-    blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section, seed=0)]
+    blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section)]
     _, report = make_table(blocks, files, section.train, use)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
     return [tokenizer.decode(ids) for block in blocks for ids in block["input_ids"].to_pylist()]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raylm.data.sources.index import PieceSource
@@ -21,7 +22,7 @@ Row = tuple[int, int, int, str | None, str]
 
 
 def _read(source: PieceSource, pieces: Sequence[DataPiece]) -> list[Row]:
-    tables = map(parse_piece, pieces, source.read_contents(pieces))
+    tables = [parse_piece(*read) for read in source.read_pieces(pieces)]
     rows = [row for table in tables for row in table.to_pylist()]
     return [(row["file"], row["index"], row["line"], row["text"], row["format"]) for row in rows]
 
@@ -37,9 +38,12 @@ def test_every_file_type_has_the_rows_of_the_plain_reader(tmp_path: Path, name: 
     rows = _read_plainly(make_piece_source(tmp_path, tmp_path / name))
     cases: list[tuple[dict[str, Any], list[Row]]] = [({}, rows), ({"max_rows": 17}, rows[:17])]
     for seed in (0, 1):
-        draw = random.Random(f"{seed} 0").random
+        draw = np.random.default_rng([seed, 0]).random
         sample = [row for row in rows if draw() < 0.5]
-        cases += [({"sample": 0.5, "seed": seed}, sample), ({"sample": 0.5, "seed": seed, "max_rows": 3}, sample[:3])]
+        cases += [
+            ({"sample": 0.5, "split_seed": seed}, sample),
+            ({"sample": 0.5, "split_seed": seed, "max_rows": 3}, sample[:3]),
+        ]
     for options, expected in cases:
         source = make_piece_source(tmp_path, tmp_path / name, **options)
         pieces = source.list_pieces()
@@ -127,7 +131,7 @@ def test_a_lost_copy_of_changed_rows_is_named_by_its_lines(tmp_path: Path) -> No
     assert _read(source, pieces) == rows, "the run continues with its copies"
     shutil.rmtree(source.scratch)
     with pytest.raises(DataError, match=r"a\.jsonl\.gz:12-22: has changed since the run started"):
-        source.read_contents(pieces)
+        _read(source, pieces)
 
 
 def test_copies_go_to_the_scratch_folder_if_the_cache_cannot_be_written(tmp_path: Path) -> None:

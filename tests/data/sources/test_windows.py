@@ -33,7 +33,7 @@ def _make_pieces(sizes: Sequence[Sequence[tuple[int, int]]]) -> list[DataPiece]:
 
 def _list_rows(parts: Sequence[PiecePart]) -> list[tuple[int, int]]:
     """Returns the file and the index of each row."""
-    return [(part.piece.file, part.piece.first_index + row) for part in parts for row in range(part.start, part.stop)]
+    return [(part.piece.file, part.piece.first_index + row) for part in parts for row in part.list_rows().tolist()]
 
 
 @given(SIZES, st.none() | st.integers(1, 600), st.booleans(), st.integers(0, 3))
@@ -55,7 +55,7 @@ def test_each_row_is_in_one_window(
         assert all(0 <= part.start < part.stop <= part.piece.num_rows for part in parts)
         row_bytes = [part.piece.num_bytes / part.piece.num_rows for part in parts]
         size = sum(row * (part.stop - part.start) for row, part in zip(row_bytes, parts, strict=True))
-        assert window_bytes is None or size <= window_bytes + 3 * max(row_bytes, default=0), "one more row per dataset"
+        assert window_bytes is None or size <= window_bytes + sum(row_bytes), "at most one extra row per piece"
 
 
 @pytest.mark.parametrize("num_pieces", [190, 500, 1000, 6431])
@@ -71,6 +71,40 @@ def test_each_window_has_all_topics_of_a_sorted_file(num_pieces: int) -> None:
             ratios = np.bincount(topics, minlength=10) / len(topics)
             assert 0.07 <= ratios.min() <= ratios.max() <= 0.13
     assert len(set(first_windows)) == 3
+
+
+@pytest.mark.parametrize(
+    ("sorted_mib", "other_mib", "num_labels"), [(2, 200, 10), (20, 1024, 10), (20, 10_240, 10), (10_240, 0, 90)]
+)
+def test_every_window_has_every_label_and_reads_a_bounded_amount(
+    sorted_mib: int, other_mib: int, num_labels: int
+) -> None:
+    """A file that is sorted by label, mixed with another dataset, at the default sizes."""
+    piece = (2000 if other_mib else 50, 2**21)
+    pieces = _make_pieces([[piece] * (sorted_mib // 2), [], [piece] * (other_mib // 2)])
+    num_rows = piece[0] * sorted_mib // 2
+    for parts in assign_windows(pieces, FILES, window_bytes=2**27, shuffle=True, seed=0):
+        rows = np.concatenate([part.piece.first_index + part.list_rows() for part in parts if part.piece.file == 0])
+        shares = np.bincount(rows * num_labels // num_rows, minlength=num_labels) / len(rows) * num_labels
+        assert shares == pytest.approx(1, abs=0.1 if other_mib else 0.6)
+        assert sum(part.piece.num_bytes for part in parts) <= 4.5 * 2**27
+
+
+@pytest.mark.parametrize("period", [2, 3, 4, 5, 8])
+def test_labels_that_take_turns_are_in_every_window(period: int) -> None:
+    """Dealing rows like cards would give each window a single label."""
+    for (part,) in assign_windows(
+        _make_pieces([[(800 * period, period)]]), FILES, window_bytes=1, shuffle=True, seed=0
+    ):
+        assert np.bincount(part.list_rows() % period, minlength=period) == pytest.approx(800 / period, rel=0.05)
+
+
+def test_small_windows_get_smaller_pieces(tmp_path: Path) -> None:
+    file = write_rows(tmp_path / "a.jsonl", [{"text": "x" * 1000}] * 4000)
+    source = make_piece_source(tmp_path, file, piece_bytes=2**21, window_bytes=2**19)
+    for parts in assign_windows(source.list_pieces(), source.files, window_bytes=2**19, shuffle=True, seed=0):
+        assert sum(part.piece.num_bytes for part in parts) <= 4.5 * 2**19
+        assert {index // 200 for _, index in _list_rows(parts)} == set(range(20))
 
 
 @pytest.mark.parametrize("is_remote", [False, True])

@@ -3,7 +3,6 @@
 import gzip
 import shutil
 from collections.abc import Iterable
-from concurrent.futures import CancelledError
 from dataclasses import replace
 from functools import reduce
 from pathlib import Path
@@ -13,8 +12,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from raylm.data.cache import decode_table
 from raylm.data.formats.content import NO_REWARDS
 from raylm.data.sources.raw_tables import read_files
+from raylm.data.sources.windows import PiecePart
 from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PromptOptions
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -57,7 +58,7 @@ def _read_plainly(dataset: WindowedDataset) -> Any:
     """Tokenizes the files from beginning to end, without pieces, windows or a cache."""
     settings = dataset.settings
     rows = build_row_tokenizer(settings.files, settings.config, settings.source)
-    blocks = [rows.tokenize(raw) for raw in read_files(range(len(settings.files)), settings.files, settings.config, 0)]
+    blocks = [rows.tokenize(raw) for raw in read_files(range(len(settings.files)), settings.files, settings.config)]
     return _describe([make_table(blocks, settings.files, dataset.sources)])
 
 
@@ -197,6 +198,17 @@ def test_pieces_with_images_are_not_cached(vision_model_dir: Path, tmp_path: Pat
     assert fill_cache(dataset) == 1
 
 
+def test_each_image_belongs_to_one_window(vision_model_dir: Path, tmp_path: Path) -> None:
+    """The windows share a piece, which isn't cached, so each tokenizes only its own rows."""
+    Image.new("RGB", (50, 50)).save(tmp_path / "a.png")
+    file = write_rows(tmp_path / "a.jsonl", [{**chat(f"<image>{n}?", "red"), "images": ["a.png"]} for n in range(12)])
+    dataset = open_windows(vision_model_dir, tmp_path, file, window_bytes=512, max_seq_len=256)
+    assert _read(dataset) == _read_plainly(dataset)
+    (part,) = dataset.windows[1]
+    tokens = PieceTokenizer(dataset.settings).tokenize(part, file.read_bytes())
+    assert decode_table(tokens.encoded).num_rows == part.stop - part.start < 6
+
+
 def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> None:
     """They do not get the cached tokens of the same rows, or the prompts of a copy of the file."""
     source = TokenizerSource(str(tiny_model_dir), "tiny")
@@ -241,25 +253,24 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     pieces = [(piece.digest, copy) for task in in_process for piece, copy in task if piece.num_rows]
     assert len(in_process) == 4
     assert [piece.digest for piece in dataset.pieces] == [digest for digest, _ in pieces]
-    contents = source.read_contents(dataset.pieces)
+    contents = [read.content for read in source.read_pieces(dataset.pieces)]
     assert all(content == copy for content, (_, copy) in zip(contents, pieces, strict=True) if copy)
 
     expected = _read_plainly(dataset)
     reader = WindowReader(dataset, "raylm-train")
     assert _describe(reader.read_all()) == expected
-    assert sorted(names) == ["raylm-index", "raylm-train-0", "raylm-train-1"]
+    assert names == ["raylm-index", "raylm-train-0"], "the second window finds its pieces in the cache"
     tokenizer = PieceTokenizer(dataset.settings)
     assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
-        assert dataset.cache.read(reader._get_name(piece)) == tokenizer.tokenize(piece, content).encoded
+        tokens = tokenizer.tokenize(PiecePart(piece, 0, 1), content)
+        assert dataset.cache.read(reader._get_name(piece)) == tokens.encoded
     background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
     assert _describe([reader.read(0), background.read(1)]) == expected
-    interrupted = WindowReader(replace(dataset, cache=None), "raylm-train")
-    windows = interrupted.read_all()
-    next(windows)
-    windows.close()
-    with pytest.raises(CancelledError):
-        interrupted.read(1)
+    (tmp_path / "in" / "c.parquet").rename(tmp_path / "c.parquet")
+    with pytest.raises(DataError, match=r"c\.parquet: cannot be read") as caught:
+        background.read(1)
+    assert type(caught.value) is DataError
 
     (tmp_path / "in" / "b.jsonl.gz").write_bytes(gzip.compress(plain.read_bytes())[:-20])
     with pytest.raises(DataError, match=r"b\.jsonl\.gz: cannot be read") as caught:

@@ -1,0 +1,63 @@
+"""The Ray Data pipeline that turns files into tokens: one stage reads pieces, and one tokenizes them.
+
+The stages are functions rather than actors. Ray reruns a function whose node is lost, and reuses its process, which
+keeps the tokenizer. So an execution starts quickly, and each window can have its own.
+"""
+
+import gc
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from raylm.data.sources.index import PieceSource
+from raylm.data.sources.pieces import PieceContent, group_reads
+from raylm.data.sources.windows import PiecePart
+from raylm.data.stages import as_stage, from_values, place_reads, place_work, stream_values
+from raylm.data.tokenization.piece_tokenizer import PieceTokenizer, PieceTokens, TokenizerSettings
+from raylm.utils.cluster import set_default_variables
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+
+
+def read_and_tokenize(
+    parts: Sequence[PiecePart],
+    source: PieceSource,
+    settings: "ObjectRef[TokenizerSettings]",
+    *,
+    name: str,
+    is_background: bool,
+) -> Iterator[PieceTokens]:
+    """Yields the tokens of a window's pieces, in any order. Raises DataError if a file can't be read or has changed.
+
+    name: the execution's name in Ray's dashboard.
+    is_background: whether workers are training at the same time.
+    """
+    part_of = {part.piece: part for part in parts}
+    pieces = list(part_of)
+
+    def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
+        yield _tokenize(_load_tokenizer(settings), part_of[read.piece], read.content)
+
+    dataset = (
+        from_values(group_reads(pieces))
+        .flat_map(as_stage(source.read_pieces), **place_reads(is_local=source.is_local(pieces)))
+        .flat_map(as_stage(tokenize_piece), **place_work(is_background=is_background))
+    )
+    return stream_values(dataset, name=name)
+
+
+def _tokenize(tokenizer: PieceTokenizer, part: PiecePart, content: bytes) -> PieceTokens:
+    gc.disable()  # garbage collection would take a fifth of the time
+    try:
+        with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # or each task would use all cores
+            return tokenizer.tokenize(part, content)
+    finally:
+        gc.enable()
+
+
+@lru_cache(maxsize=2)
+def _load_tokenizer(settings: "ObjectRef[TokenizerSettings]") -> PieceTokenizer:
+    import ray
+
+    return PieceTokenizer(ray.get(settings))

@@ -1,0 +1,191 @@
+"""Reads Parquet files in place: the footer gives the pieces, and a piece is decoded only when a window needs it.
+
+A file is identified by its size, its footer and a few samples of its bytes, so a run starts without reading it, and a
+copy is the same file. The cost: an edit that changes none of the three goes unnoticed.
+"""
+
+import hashlib
+import io
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate, islice
+from typing import BinaryIO
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from raylm.config.data import DataConfig
+from raylm.data.cache import compute_key
+from raylm.data.sources.files import get_suffix
+from raylm.data.sources.pieces import DataPiece, encode_columns, make_change_error, open_in_place
+from raylm.data.sources.raw_tables import make_sample_generator
+from raylm.data.sources.readers import PARQUET_OPTIONS, PARQUET_ROWS, read_record_batches, reject_lfs_pointer
+from raylm.data.sources.resolve import SourceFile
+from raylm.utils.filesystem import WEB_SCHEMES, format_path, get_scheme
+
+_NUM_SAMPLES = 8
+_SAMPLE_BYTES = 256 * 2**10
+_BATCH_BYTES = 256 * 2**10
+"""About how much is decoded at once."""
+_MEASURED_BATCHES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class _Footer:
+    """A file's metadata. starts: the index of each row group's first row, and then the number of rows."""
+
+    identity: str
+    metadata: pq.FileMetaData
+    starts: list[int]
+
+
+def is_read_in_place(path: str) -> bool:
+    """Returns whether a file is Parquet with random access, which not every web server offers."""
+    return get_suffix(path) == ".parquet" and get_scheme(path) not in WEB_SCHEMES
+
+
+@dataclass(frozen=True, slots=True)
+class ParquetSource:
+    """A Parquet file of a run.
+
+    number: its index among the run's files.
+    version: changes whenever the file is written. It only decides when the footer is read again.
+    """
+
+    number: int
+    file: SourceFile
+    version: str
+    config: DataConfig
+
+    def list_pieces(self, max_rows: int) -> Iterator[DataPiece]:
+        """Yields the pieces with the rows that `data.sample` selects, up to `max_rows` rows. Raises DataError."""
+        with self._open(format_path(self.file.path)) as (parquet, footer):
+            min_row_bytes = _measure_row_bytes(parquet)
+        for start, stop, num_bytes in self._cut(footer, min_row_bytes):
+            rows = self._list_sampled_rows(start, stop)[:max_rows]
+            if len(rows):
+                yield self._make_piece(footer, rows, num_bytes * len(rows) // (stop - start))
+            max_rows -= len(rows)
+
+    def read(self, pieces: Sequence[DataPiece]) -> Iterator[bytes]:
+        """Yields the content of each piece. Raises DataError if the file can't be read or has changed.
+
+        pieces: in file order, all starting in one row group. Arrow can't seek within it, so it's decoded in one pass.
+        """
+        first = pieces[0]
+        assert first.row_group is not None
+        with self._open(first.describe(self.file.path)) as (parquet, footer):
+            if first.digest != self._digest(footer, first.first_index, first.last_line):
+                raise make_change_error(first, self.file.path)
+            row_groups = range(first.row_group, bisect_left(footer.starts, pieces[-1].last_line))
+            batch_rows = math.ceil(_BATCH_BYTES * first.num_rows / first.num_bytes)
+            batches = parquet.iter_batches(batch_rows, list(row_groups), use_threads=False)
+            cursor = _Cursor(batches, footer.starts[first.row_group])
+            for piece in pieces:
+                rows = self._list_sampled_rows(piece.first_index, piece.last_line)
+                yield encode_columns(pa.Table.from_batches(cursor.take(rows)), rows)
+
+    def _cut(self, footer: _Footer, min_row_bytes: int) -> Iterator[tuple[int, int, int]]:
+        """Yields the first row, the end and the estimated bytes of each piece, before `data.sample` applies. Small row
+        groups are joined, and large ones are split."""
+        target_bytes = math.ceil(self.config.max_piece_bytes / self.config.sample)
+        wanted = range(footer.metadata.num_rows)[self.file.options.start : self.file.options.stop]
+        start = wanted.start
+        stop = start
+        num_bytes = 0
+        for number, group_end in enumerate(footer.starts[1:]):
+            group = footer.metadata.row_group(number)
+            end = min(group_end, wanted.stop)
+            while stop < end:
+                row_bytes = max(min_row_bytes, group.total_byte_size // group.num_rows)
+                count = min(end - stop, math.ceil((target_bytes - num_bytes) / row_bytes))
+                stop += count
+                num_bytes += count * row_bytes
+                if num_bytes >= target_bytes or stop == wanted.stop:
+                    yield start, stop, num_bytes
+                    start = stop
+                    num_bytes = 0
+
+    def _list_sampled_rows(self, start: int, stop: int) -> np.ndarray:
+        draws = make_sample_generator(self.config, self.number, start).random(stop - start)
+        return start + np.flatnonzero(draws < self.config.sample)
+
+    def _make_piece(self, footer: _Footer, rows: np.ndarray, num_bytes: int) -> DataPiece:
+        start = int(rows[0])
+        stop = int(rows[-1]) + 1
+        return DataPiece(
+            file=self.number,
+            digest=self._digest(footer, start, stop),
+            num_bytes=num_bytes,
+            num_rows=len(rows),
+            first_index=start,
+            first_line=start + 1,
+            last_line=stop,
+            row_group=bisect_right(footer.starts, start) - 1,
+        )
+
+    def _digest(self, footer: _Footer, start: int, stop: int) -> str:
+        config = self.config
+        sample = [config.sample, config.split_seed, self.number] if config.sample < 1 else None
+        return compute_key(footer.identity, start, stop, sample)
+
+    @contextmanager
+    def _open(self, where: str) -> Iterator[tuple[pq.ParquetFile, _Footer]]:
+        with open_in_place(self.file.path, where) as stream:
+            footer = _read_footer(self.file.path, self.version)
+            yield pq.ParquetFile(stream, metadata=footer.metadata, **PARQUET_OPTIONS), footer
+
+
+class _Cursor:
+    """Picks rows out of a stream of record batches, moving only forward."""
+
+    def __init__(self, batches: Iterator[pa.RecordBatch], first_index: int) -> None:
+        self._batches = batches
+        self._batch = next(batches)
+        self._start = first_index
+
+    def take(self, rows: np.ndarray) -> Iterator[pa.RecordBatch]:
+        """Yields the rows with these ascending indices."""
+        while len(rows):
+            while rows[0] >= self._start + self._batch.num_rows:
+                self._start += self._batch.num_rows
+                self._batch = next(self._batches)
+            count = np.searchsorted(rows, self._start + self._batch.num_rows)
+            yield self._batch.take(rows[:count] - self._start)
+            rows = rows[count:]
+
+
+@lru_cache(maxsize=32)
+def _read_footer(path: str, version: str) -> _Footer:
+    """version: only part of the cache's key."""
+    with open_in_place(path, format_path(path)) as stream:
+        reject_lfs_pointer(stream)
+        metadata = pq.read_metadata(stream)
+        identity = _identify(stream, metadata.serialized_size + 8)  # the footer ends with its length and "PAR1"
+    sizes = (metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
+    return _Footer(identity, metadata, list(accumulate(sizes, initial=0)))
+
+
+def _identify(stream: BinaryIO, footer_bytes: int) -> str:
+    """Returns a hash of a file's size, its footer and evenly spaced samples, which cover all of a small file."""
+    size = stream.seek(0, io.SEEK_END)
+    digest = hashlib.sha256(str(size).encode())
+    for offset in range(0, size, max(_SAMPLE_BYTES, math.ceil(size / _NUM_SAMPLES))):
+        stream.seek(offset)
+        digest.update(stream.read(_SAMPLE_BYTES))
+    stream.seek(size - footer_bytes)
+    digest.update(stream.read(footer_bytes))
+    return digest.hexdigest()
+
+
+def _measure_row_bytes(parquet: pq.ParquetFile) -> int:
+    """Returns the mean size of the first rows as text. The footer's sizes can be far smaller, because Parquet stores a
+    repeated value, such as a system prompt, only once."""
+    batches = islice(parquet.iter_batches(PARQUET_ROWS, use_threads=False), _MEASURED_BATCHES)
+    sizes = [len(row.text or row.problem) for row in read_record_batches(batches)]
+    return sum(sizes) // len(sizes) if sizes else 1

@@ -1,0 +1,104 @@
+"""Runs plain functions as stages of a Ray Data pipeline.
+
+Ray Data passes Arrow blocks between stages, so each value travels as a pickle. A DataError travels the same way and is
+raised at the end, because Ray Data would wrap it and log a traceback.
+"""
+
+import math
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from raylm.errors import DataError
+
+if TYPE_CHECKING:
+    from ray.data import Dataset
+
+_Row = dict[str, Any]
+
+_CPUS_PER_BACKGROUND_TASK = 8
+"""One core tokenizes faster than most GPUs train, and a GPU usually comes with more than 8 cores."""
+_CPUS_PER_READ_TASK = 4
+_MAX_LOCAL_READ_TASKS = 8
+
+
+def from_values(values: Sequence[object], *, block_bytes: int = 1) -> "Dataset":
+    """Returns a Dataset in which each of these values gets its own task.
+
+    block_bytes: how much a task collects before passing it on. By default, each result gets its own task too.
+    """
+    import ray.data
+
+    dataset = ray.data.from_items([_pack(value) for value in values], override_num_blocks=len(values))
+    dataset.context.enable_progress_bars = False
+    dataset.context.target_max_block_size = block_bytes
+    return dataset
+
+
+def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], Iterator[_Row]]:
+    """Adapts a function for `Dataset.flat_map`. Ray's dashboard shows the stage under the function's name."""
+
+    def stage(row: _Row) -> Iterator[_Row]:
+        try:
+            yield from map(_pack, function(_unpack(row)))
+        except DataError as error:
+            yield _pack(error)
+
+    stage.__name__ = function.__name__
+    return stage
+
+
+def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
+    """Runs a pipeline and yields its results as they arrive. Only the results of one task are in order. Ray reruns the
+    tasks of a lost node. Raises DataError.
+
+    name: the execution's name in Ray's dashboard.
+    """
+    dataset.set_name(name)
+    for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
+        yield from map(_unpack, block.to_pylist())
+
+
+def place_reads(*, is_local: bool) -> dict[str, Any]:
+    """Returns Ray's options for a stage that mostly waits for storage.
+
+    is_local: whether it reads local files. It then stays on this node, which may be the only one that has them.
+    """
+    import ray
+
+    num_tasks = _share_cpus(_CPUS_PER_READ_TASK)
+    options: dict[str, Any] = {"num_cpus": 0}
+    if is_local:
+        num_tasks = min(num_tasks, _MAX_LOCAL_READ_TASKS)
+        options["label_selector"] = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
+    return {**options, "compute": ray.data.TaskPoolStrategy(size=num_tasks)}
+
+
+def place_work(*, is_background: bool) -> dict[str, Any]:
+    """Returns Ray's options for a stage that keeps a core busy.
+
+    is_background: whether workers are training. They may hold every CPU, so a few tasks run without reserving one.
+    """
+    import ray.data
+
+    if is_background:
+        return {"num_cpus": 0, "compute": ray.data.TaskPoolStrategy(size=_share_cpus(_CPUS_PER_BACKGROUND_TASK))}
+    return {"num_cpus": 1}
+
+
+def _share_cpus(cpus_per_task: int) -> int:
+    import ray
+
+    num_cpus: float = ray.cluster_resources().get("CPU", 1)
+    return math.ceil(num_cpus / cpus_per_task)
+
+
+def _pack(value: object) -> _Row:
+    return {"value": pickle.dumps(value)}
+
+
+def _unpack(row: _Row) -> Any:
+    value = pickle.loads(row["value"])  # noqa: S301  (written by `_pack`, within this Ray job)
+    if isinstance(value, DataError):
+        raise value
+    return value
