@@ -1,8 +1,12 @@
-"""Measures how the speed of shuffled reading, and the memory of a run, depend on the size of its data.
+"""Measures how a run's startup time, reading speed and memory depend on the size of its data.
 
-    python benchmarks/data_pipeline.py [--only reading|memory] [--tokens 15e6 500e6] [--rows 1e5 1e7] [--rounds 1]
+    python benchmarks/data_pipeline.py [--only start|reading|memory] [--tokens 15e6 500e6] [--rows 1e5 1e7] [--rounds 1]
 
-Each measurement starts a run with `training.max_steps` for one epoch, and its feeder. This process is also its only
+Start: `raylm train` with `training.max_steps=1`, a tiny model, an empty cache and 2 MiB windows, on one Parquet file.
+The small file is already more than a window may read, and the large one has ten times as many rows. It's written with
+small row groups, and as a single row group, which is the worst case. The files take turns for three rounds.
+
+Reading and memory each start a run with `training.max_steps` for one epoch, and its feeder. This process is its only
 worker, as with `raylm train`, but has no model. So the data are read as fast as possible, from all windows.
 
 The data repeat one piece, because tokenizing 500M tokens takes half an hour on two cores. They are a folder of hard
@@ -25,6 +29,7 @@ import math
 import multiprocessing
 import os
 import random
+import subprocess
 import sys
 import tempfile
 import time
@@ -32,25 +37,31 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from itertools import accumulate
+from functools import partial
+from itertools import accumulate, cycle, islice
 from pathlib import Path
 from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from benchmarks.rounds import summarize_rounds, take_turns
 from benchmarks.tokenizing import NUM_CPUS, format_rows, load_chats, load_tokenizer, make_chat, watch_processes
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
+from raylm.runs.metrics import read_events, read_metrics
 from raylm.utils.cluster import WORKER_ENVIRONMENT, connect_to_ray
 
 GLOBAL_BATCH_SIZE = 16
 BYTES_PER_TOKEN = 4
 """Size of a token id. A window also has masks and a few numbers for each row."""
 SMALL_PASSES = 3
-SHORT_ROWS_PER_PIECE = 10_000
+SHORT_ROWS_PER_PIECE = 1000
+"""Few enough for the smaller pieces of small windows."""
 SMALL_WINDOW_BYTES = 2 * 2**20
+PARQUET_ROWS = 30_000
+START_ROUNDS = 3
 IDLE_S = 2
 """Time in which a feeder that did not wait for the worker would read many small windows."""
 
@@ -98,6 +109,14 @@ class MemoryUse:
     num_early_windows: int
 
 
+@dataclass(frozen=True, slots=True)
+class StartTime:
+    """The seconds from the command to the end of step 1, and the part of them that went into the data."""
+
+    total_s: float
+    data_s: float
+
+
 def save_model(folder: Path) -> None:
     """Saves the tokenizer with a tiny model, which a run needs to start. No weights are loaded."""
     from tests.tiny import build_tiny_model
@@ -105,6 +124,55 @@ def save_model(folder: Path) -> None:
     tokenizer = load_tokenizer(load_chats())
     build_tiny_model(folder, vocab_size=len(tokenizer))
     tokenizer.save_pretrained(folder)
+
+
+def write_parquet(file: Path, num_rows: int, *, row_group_size: int) -> Path:
+    """Writes conversations. They're numbered, so that Parquet can't store repeats only once."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    chats = [
+        [{**message, "content": f"{number}. {message['content']}"} for message in chat]
+        for number, chat in enumerate(islice(cycle(load_chats()), num_rows))
+    ]
+    pq.write_table(pa.table({"messages": chats}), file, row_group_size=row_group_size)
+    return file
+
+
+def measure_start(model: Path, file: Path) -> StartTime:
+    """Trains for one step in a new process, with an empty cache."""
+    with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
+        run = Path(scratch, "run")
+        paths = [f"model.path={model}", f"data.train={file}", f"data.cache={scratch}/cache", f"run.dir={run}"]
+        data = [f"data.window_bytes={SMALL_WINDOW_BYTES}", "data.max_seq_len=256", "data.truncation=keep_start"]
+        training = ["training.max_steps=1", "training.global_batch_size=1", "export.enabled=false"]
+        command = [Path(sys.executable).with_name("raylm"), "train", *paths, *data, *training]
+        started = time.time()
+        process = subprocess.run(command, capture_output=True, text=True, check=False)
+        if process.returncode:
+            raise SystemExit(process.stderr)
+        phases = [event for event in read_events(run) if "phase" in event]
+        position = [event["phase"] for event in phases].index("tokenizing")
+        data_s = phases[position + 1]["time"] - phases[position]["time"]
+        start = StartTime(read_metrics(run)[0]["time"] - started, data_s)
+    print(f"{file.name}: {start}", flush=True)
+    return start
+
+
+def compare_start(model: Path) -> dict[str, object]:
+    """Returns the results for the time to step 1."""
+    many_rows = 10 * PARQUET_ROWS
+    files = {
+        "1x Parquet": write_parquet(model.with_name("small.parquet"), PARQUET_ROWS, row_group_size=1000),
+        "10x Parquet": write_parquet(model.with_name("large.parquet"), many_rows, row_group_size=1000),
+        "10x in one row group": write_parquet(model.with_name("whole.parquet"), many_rows, row_group_size=many_rows),
+    }
+    starts = take_turns({name: partial(measure_start, model, file) for name, file in files.items()}, START_ROUNDS)
+    totals = summarize_rounds(starts, lambda start: round(start.total_s, 2))
+    small, *large = files
+    ratios = {f"time to step 1, {name} / {small}": median(totals[name]) / median(totals[small]) for name in large}
+    for_data = summarize_rounds(starts, lambda start: round(start.data_s, 2))
+    return {**ratios, "rounds": {"seconds to step 1": totals, "of which for the data": for_data}}
 
 
 def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: int) -> CachedPiece:
@@ -273,7 +341,7 @@ def summarize_memory(use: MemoryUse) -> dict[str, int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", choices=["reading", "memory"])
+    parser.add_argument("--only", choices=["start", "reading", "memory"])
     parser.add_argument("--tokens", type=float, nargs=2, default=[15e6, 500e6], metavar=("SMALL", "LARGE"))
     parser.add_argument("--rows", type=float, nargs=2, default=[1e5, 1e7], metavar=("SMALL", "LARGE"))
     parser.add_argument("--rounds", type=int, default=1, help="number of passes over the large data of --tokens")
@@ -285,9 +353,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         model = Path(scratch) / "model"
         save_model(model)
-        if options.only != "memory":
+        if options.only in (None, "start"):
+            result |= compare_start(model)
+        if options.only in (None, "reading"):
             result |= compare_reading(model, *options.tokens, rounds=options.rounds)
-        if options.only != "reading":
+        if options.only in (None, "memory"):
             result |= compare_memory(model, *options.rows)
     print(json.dumps(result))
 

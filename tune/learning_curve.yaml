@@ -3,11 +3,9 @@
 # docs/sweeps.md#learning-curves for how to read the results.
 base: examples/methods/lora.yaml
 set:
-  # A fixed validation set: data.eval_ratio would hold out different examples for each seed. This replaces the base's
-  # data.eval, so pass yours on the command line.
+  # This replaces the base's validation set, so pass your own data.eval on the command line.
   data.eval: examples/data/identity_eval.json
   data.eval_ratio: null
-  data.split_seed: 0  # otherwise, each seed would draw its own data.sample of the validation set
   training.early_stopping_patience: null
 dir: runs/sweeps/learning_curve
 space:

@@ -35,13 +35,14 @@ def read_and_tokenize(
     """
     part_of = {part.piece: part for part in parts}
     pieces = list(part_of)
+    is_local = source.is_local(pieces)
 
     def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
         yield _tokenize(_load_tokenizer(settings), part_of[read.piece], read.content)
 
     dataset = (
         from_values(group_reads(pieces))
-        .flat_map(as_stage(source.read_pieces), **place_reads(is_local=source.is_local(pieces)))
+        .flat_map(as_stage(source.read_pieces), **place_reads(is_local=is_local, is_background=is_background))
         .flat_map(as_stage(tokenize_piece), **place_work(is_background=is_background))
     )
     return stream_values(dataset, name=name)

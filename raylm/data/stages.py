@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
+from raylm.utils.cluster import uses_local_ray
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -59,15 +60,17 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
         yield from map(_unpack, block.to_pylist())
 
 
-def place_reads(*, is_local: bool) -> dict[str, Any]:
+def place_reads(*, is_local: bool, is_background: bool = False) -> dict[str, Any]:
     """Returns Ray's options for a stage that mostly waits for storage.
 
     is_local: whether it reads local files. It then stays on this node, which may be the only one that has them.
+    is_background: see `place_work`.
     """
     import ray
 
     num_tasks = _share_cpus(_CPUS_PER_READ_TASK)
-    options: dict[str, Any] = {"num_cpus": 0}
+    # A cluster's head may have no CPUs. On a laptop, reserving one makes both stages share their processes.
+    options: dict[str, Any] = {"num_cpus": 1 if uses_local_ray() and not is_background else 0}
     if is_local:
         num_tasks = min(num_tasks, _MAX_LOCAL_READ_TASKS)
         options["label_selector"] = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}

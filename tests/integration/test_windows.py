@@ -61,10 +61,10 @@ def test_a_sorted_file_in_a_mix_is_learned_with_any_number_of_windows(
     files = [write_rows(tmp_path / "own.jsonl", labeled), write_rows(tmp_path / "general.jsonl", general)]
     settings |= {
         "data.train": list(map(str, files)),
-        "data.max_seq_len": 512,
+        "data.max_seq_len": 256,
         "data.piece_bytes": 2**21,
         "data.window_bytes": sum(file.stat().st_size for file in files) // num_windows + 1,
-        "training.global_batch_size": 1,
+        "training.global_batch_size": 2,
         "training.max_steps": None,
         "training.num_epochs": 1,
         "optimizer.learning_rate": 5e-3,
