@@ -84,9 +84,11 @@ def place_work(*, is_background: bool) -> dict[str, Any]:
     """
     import ray.data
 
+    # Without a selector of its own, Ray Data could fuse the stage with the read stage, and keep both on one node.
+    options: dict[str, Any] = {"num_cpus": 0 if is_background else 1, "label_selector": {}}
     if is_background:
-        return {"num_cpus": 0, "compute": ray.data.TaskPoolStrategy(size=_share_cpus(_CPUS_PER_BACKGROUND_TASK))}
-    return {"num_cpus": 1}
+        options["compute"] = ray.data.TaskPoolStrategy(size=_share_cpus(_CPUS_PER_BACKGROUND_TASK))
+    return options
 
 
 def _share_cpus(cpus_per_task: int) -> int:
