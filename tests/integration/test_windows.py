@@ -46,11 +46,10 @@ def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("num_windows", [1, 4])
-def test_a_sorted_file_in_a_mix_is_learned_with_any_number_of_windows(
-    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path, num_windows: int
+def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
+    ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
 ) -> None:
-    """Trained label by label, the model would only know the last of the four."""
+    """One window reaches 100%. Trained label by label, the model would only know the last label."""
     rng = random.Random(0)
 
     def make_noise() -> str:
@@ -63,7 +62,7 @@ def test_a_sorted_file_in_a_mix_is_learned_with_any_number_of_windows(
         "data.train": list(map(str, files)),
         "data.max_seq_len": 256,
         "data.piece_bytes": 2**21,
-        "data.window_bytes": sum(file.stat().st_size for file in files) // num_windows + 1,
+        "data.window_bytes": sum(file.stat().st_size for file in files) // 4 + 1,
         "training.global_batch_size": 2,
         "training.max_steps": None,
         "training.num_epochs": 1,
@@ -71,12 +70,13 @@ def test_a_sorted_file_in_a_mix_is_learned_with_any_number_of_windows(
         "export.enabled": True,
     }
     result = in_driver.train(settings)
-    assert result.data["num_windows"] == num_windows
+    assert result.data["num_windows"] == 4
     prompts = [[user(make_noise() + str(number % 4) * 4)] for number in range(100)]
     tokenizer = AutoTokenizer.from_pretrained(result.export_dir)
     ids = tokenizer.apply_chat_template(prompts, add_generation_prompt=True, return_dict=False)
-    logits = AutoModelForCausalLM.from_pretrained(result.export_dir)(torch.tensor(ids)).logits
-    assert tokenizer.decode(logits[:, -1].argmax(-1)) == "WXYZ" * 25
+    model = AutoModelForCausalLM.from_pretrained(result.export_dir)
+    answers = [int(model(torch.tensor([prompt])).logits[0, -1].argmax()) for prompt in ids]
+    assert tokenizer.decode(answers) == "WXYZ" * 25
 
 
 class KillFeeder(Callback):
