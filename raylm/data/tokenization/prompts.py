@@ -13,13 +13,13 @@ import pyarrow as pa
 from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.formats.content import NO_REWARDS, PromptUse
+from raylm.data.formats.hashes import hash_texts, list_texts
 from raylm.data.formats.parse import describe_column
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile
-from raylm.data.templates.reasoning import ReasoningMarkers
-from raylm.data.templates.resolve import AUTO, PLAIN, find_reasoning_markers, load_chat_template
+from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, compute_row_digest
 from raylm.data.tokenization.source import TokenizerSource
@@ -52,14 +52,14 @@ class PromptReader:
 
         Raises DataError and ModelError if a template is not supported.
         """
-        names = [file.template or config.template for file in files]
         if tokenizer is None:
             tokenizer = source.load()
-        encoders = _build_encoders(names, tokenizer, source.name, config)
-        self._encoders = [encoders[name] for name in names]
+        self._encoder = PromptEncoder(tokenizer, source.name, config.template, config.template_options)
         self._parsers = [
-            PromptParser(file.format, file.columns, name, config.role_map, config.system, "last", file=file, use=use)
-            for file, name in zip(files, names, strict=True)
+            PromptParser(
+                file.format, file.columns, config.template, config.role_map, config.system, "last", file=file, use=use
+            )
+            for file in files
         ]
         self._files = files
         self._max_tokens = max_tokens
@@ -77,10 +77,11 @@ class PromptReader:
         reason = ""
         problem = raw["problem"]
         reward_arguments = ""
+        prompt_hash = 0
         try:
             if raw["text"] is None:
                 raise RowProblem(problem)
-            ids, reward_arguments = self._encode_prompt(raw["text"], raw["format"], file)
+            ids, reward_arguments, prompt_hash = self._encode_prompt(raw["text"], raw["format"], file)
             columns |= self._find_unused_columns(raw["text"], raw["format"], file)
         except Exception as error:
             row_problem = as_row_problem(error)
@@ -89,7 +90,8 @@ class PromptReader:
         return {
             **columns,
             "digest": compute_row_digest(reward_arguments.encode(errors="surrogatepass")),
-            "prompt": compute_row_digest(str(ids).encode()),
+            "prompt": prompt_hash,
+            "whole": hash_texts([raw["text"] or ""]),
             "length": len(ids),
             "loss_tokens": 0,
             "first": 0,
@@ -112,20 +114,21 @@ class PromptReader:
             "content_columns": content if self._files[file].is_guessed(row_format) else [],
         }
 
-    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str]:
-        """Returns the token ids of a row's prompt, and the arguments of reward functions as JSON text."""
+    def _encode_prompt(self, text: str, row_format: str, file: int) -> tuple[list[int], str, int]:
+        """Returns the token ids of a row's prompt, the arguments of reward functions as JSON text, and its hash."""
         parser = self._parsers[file]
         row = parser.load(text)
         prompt = parser.build_prompt(row, row_format)
         messages = [dict(message) for message in prompt.messages]
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
-        if isinstance(row.get("prompt"), str) and self._encoders[file].is_rendered(row["prompt"]):
+        if isinstance(row.get("prompt"), str) and self._encoder.is_rendered(row["prompt"]):
             raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
-        ids = self._encoders[file].encode_conversation({"messages": messages, **options})
+        ids = self._encoder.encode_conversation({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"
             raise UnusedRow("too_long", f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}.", len(ids))
-        return ids, serialize_reward_arguments(row, messages, options)
+        own_messages = [message for message in messages if message != {"role": "system", "content": parser.system}]
+        return ids, serialize_reward_arguments(row, messages, options), hash_texts(list_texts(own_messages))
 
 
 def serialize_reward_arguments(
@@ -148,27 +151,8 @@ def serialize_reward_arguments(
 
 
 def collect_end_token_ids(tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig) -> list[int]:
-    """Returns the control tokens that end an assistant turn with the templates of the datasets, or with
-    `data.template`, which agents use. name: name of the model."""
-    settings = {config.template, *(source.template for source in (*config.train, *config.eval) if source.template)}
-    settings.discard(PLAIN)
-    if not tokenizer.chat_template:
-        settings.discard(AUTO)
-    templates = [load_chat_template(setting, tokenizer, name, config.template_options) for setting in settings]
-    return sorted(
-        {tokenizer.convert_tokens_to_ids(token) for template in templates for token in template.get_end_tokens()}
-    )
-
-
-def collect_reasoning_markers(
-    tokenizer: "PreTrainedTokenizerBase", name: str, config: DataConfig
-) -> tuple[ReasoningMarkers, ...]:
-    """Returns the markers of reasoning in completions of the prompts. name: name of the model."""
-    settings = [config.template, *(source.template for source in (*config.train, *config.eval) if source.template)]
-    return find_reasoning_markers(settings, tokenizer, name, config.template_options)
-
-
-def _build_encoders(
-    names: Sequence[str], tokenizer: "PreTrainedTokenizerBase", model: str, config: DataConfig
-) -> dict[str, PromptEncoder]:
-    return {name: PromptEncoder(tokenizer, model, name, config.template_options) for name in dict.fromkeys(names)}
+    """Returns the control tokens that end an assistant turn with `data.template`. name: name of the model."""
+    if config.template == PLAIN or (config.template == AUTO and not tokenizer.chat_template):
+        return []
+    template = load_chat_template(config.template, tokenizer, name, config.template_options)
+    return sorted({tokenizer.convert_tokens_to_ids(token) for token in template.get_end_tokens()})
