@@ -19,7 +19,6 @@ from raylm.data.formats.content import NO_REWARDS
 from raylm.data.formats.images import as_content_parts, load_message_images
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import Message, RowProblem, as_row_problem
-from raylm.data.sources.copies import strip_digest
 from raylm.data.sources.readers import RawRow, format_position
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion, build_completion_fields
@@ -32,7 +31,7 @@ from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import decode_batches, encode_batches
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
-from raylm.utils.filesystem import format_path
+from raylm.utils.filesystem import format_path, get_basename
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -196,7 +195,7 @@ class BatchGenerator:
             number = raw.index if raw.index >= 0 else None
             row = _PendingRow(
                 id=path if number is None else f"{path}:{number}",
-                seed_key=f"{file}:{strip_digest(path)}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
+                seed_key=f"{file}:{get_basename(path)}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
                 location=format_position(self._files[file].path, raw.index, raw.line),
                 source_fields={"file": path, "row": number},
             )

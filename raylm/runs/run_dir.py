@@ -123,7 +123,7 @@ class RunDir:
         def locate(source: SourceConfig) -> SourceConfig:
             path = self.datasets.absolute() / get_basename(source.path)
             return (
-                source.model_copy(update={"path": str(path)}) if find_digest(source.path) and path.is_file() else source
+                source.model_copy(update={"path": str(path)}) if find_digest(source.path) and path.is_dir() else source
             )
 
         sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}

@@ -1,9 +1,9 @@
 """Copies the datasets of a run that are Python objects into its folder `datasets`, before the run starts.
 
-A new copy replaces no file (data/sources/copies.py), so a refused start cannot damage a run. It keeps its copies,
-whose lines its error may name. `begin_run` deletes them, and those of a run that is overwritten. The attempts in a
-checkpoint name the copies that have led to it, so a resumed run finds them also on another machine, or in the directory
-of another run.
+A resumed run needs the same rows, and a `ray.data.Dataset` may be random, so the run continues with its own copy. A new
+run always reads the objects it's given, even if it starts from another run's checkpoint.
+
+A refused start keeps its copies, because its error may name their rows. `begin_run` deletes them later.
 """
 
 import logging
@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, find_size
+from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, is_complete
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.training.callbacks.load import pickle_callbacks
 from raylm.training.checks import check_run
 from raylm.training.resolve import make_paths_absolute
-from raylm.training.resume import find_resumed_attempt
+from raylm.training.resume import find_resumed_attempt, starts_from_other_run
 from raylm.training.run import TrainResult, run_training
 from raylm.utils.filesystem import format_path, get_basename
 
@@ -47,7 +47,8 @@ def run_with_objects(
 def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
     """Returns the configuration with the paths of copies. Raises RaylmError.
 
-    A resumed run does not execute a lazy object again, and requires the same rows from all others.
+    A resumed run does not execute a lazy object again, and requires the same rows from all others. Another
+    run's checkpoint has a position in the training data, so it requires the same training rows too.
     """
     if not loaded.objects:
         return loaded.config
@@ -57,9 +58,12 @@ def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
     with open_run_dir(config) as run:
         attempt = find_resumed_attempt(config, run)
         earlier = attempt.load_config().data if attempt else None
+        is_new_run = starts_from_other_run(config, run)
         for data_object in loaded.objects:
-            earlier_path = _find_earlier_copy(data_object, earlier, config.data) if earlier else None
-            copy = _reuse_copy(data_object, earlier_path, run) if earlier_path else None
+            earlier_path = None
+            if earlier and not (is_new_run and data_object.setting == "data.eval"):
+                earlier_path = _find_earlier_copy(data_object, earlier, config.data)
+            copy = _reuse_copy(data_object, earlier_path, run) if earlier_path and not is_new_run else None
             copies[data_object] = copy or run.copies.copy_object(data_object, max_rows=max_rows)
             if earlier_path:
                 _check_same_rows(data_object, copies[data_object], earlier_path, run)
@@ -91,19 +95,18 @@ def _find_earlier_copy(data_object: DataObject, earlier: DataConfig, current: Da
 
 
 def _reuse_copy(data_object: DataObject, earlier_path: str, run: RunDir) -> Copy | None:
-    """Returns the earlier copy of a lazy object, in the folder of this run. None if the object has to be read."""
+    """Returns the earlier copy of a lazy object, or None if the object has to be read."""
     if not data_object.is_lazy:
         return None
     own_path = run.copies.locate(get_basename(earlier_path))  # the run directory may have moved
-    if find_size(own_path) is not None:
-        copy = Copy(own_path, is_new=False)
-    elif find_size(earlier_path) is not None:
-        copy = run.copies.copy_file(data_object, earlier_path)
-    else:
-        logger.warning("%s is executed again, because %s is missing", data_object.where, format_path(earlier_path))
+    path = next(filter(is_complete, (own_path, earlier_path)), None)
+    if path is None:
+        logger.warning(
+            "%s is executed again: %s is missing or incomplete", data_object.where, format_path(earlier_path)
+        )
         return None
-    logger.warning("%s is not executed again: resuming with its rows in %s", data_object.where, format_path(copy.path))
-    return copy
+    logger.warning("%s is not executed again: resuming with its rows in %s", data_object.where, format_path(path))
+    return Copy(path, is_new=False)
 
 
 def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str, run: RunDir) -> None:
@@ -113,5 +116,8 @@ def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str, run
         problem = (
             f"has other rows, or another order, than the run to resume, whose copy is {format_path(earlier_path)}."
         )
-        remedy = "Pass the same rows or the path of this copy, or start a new run."
+        remedy = (
+            "Pass the same rows, or the path of this copy. To train on other rows, start a new run without "
+            "training.resume, and set model.path to the earlier run's export."
+        )
         raise CheckpointError(data_object.where, problem, remedy)

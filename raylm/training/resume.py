@@ -90,11 +90,21 @@ def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:
     """Returns the last attempt that `training.resume` continues, or None. Raises CheckpointError."""
-    location = locate_checkpoint(config, run) or find_origin(config, run)
+    if find_origin(config, run):
+        return read_attempts(run.path)[-1]
+    location = locate_checkpoint(config, run)
     if location is None:
         return _find_unsaved(run) if config.training.resume else None
     attempts = _read_any_meta(location).attempts
     return attempts[-1] if attempts else None
+
+
+def starts_from_other_run(config: TrainConfig, run: RunDir) -> bool:
+    """Returns whether `training.resume` names another run's checkpoint, which makes this a new run."""
+    resume = config.training.resume
+    if resume is None or resume == "auto":
+        return False
+    return Path(resume).resolve().parent != run.checkpoints.resolve()
 
 
 def _read_any_meta(location: str) -> CheckpointMeta:

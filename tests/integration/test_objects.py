@@ -1,6 +1,5 @@
 """Datasets that are Python objects, on a Ray cluster."""
 
-import json
 import os
 import shutil
 from pathlib import Path
@@ -12,12 +11,14 @@ import pandas as pd
 import pytest
 
 import raylm
-from raylm.data.sources.object_rows import encode_object
+from raylm.data.sources import copy_writer
+from raylm.data.sources.copies import CopyFolder
 from raylm.data.sources.objects import DataObject
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
 from tests import in_driver
 from tests.conftest import PAIRS
+from tests.tables import TABLE, assert_converted, read_dataset, read_files, save_object
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 
@@ -29,10 +30,6 @@ TRAINING = {
     "metrics": {"report_to": [], "log_interval_steps": 1},
     "cluster.cpus_per_worker": 1,
 }
-
-
-def read_lines(path: Path | str) -> list[Any]:
-    return [json.loads(line) for line in Path(path).read_text().splitlines()]
 
 
 def read_losses(run_dir: Path) -> dict[int, float]:
@@ -51,11 +48,12 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
 
     shuffled = ray.data.from_items(ROWS[:30], override_num_blocks=3).map(record).random_shuffle()
     others = datasets.Dataset.from_list(ROWS).select(range(39, 29, -1)).rename_column("prompt", "ask")
+    weighted = {"path": others, "weight": 2, "columns": {"prompt": "ask"}}
     run = tmp_path / "run"
     settings = {
         **TRAINING,
         "model.path": str(tiny_model_dir),
-        "data.train": [shuffled, {"path": others, "weight": 2, "columns": {"prompt": "ask"}}],
+        "data.train": [shuffled, weighted],
         "data.eval": [ROWS[:3], pd.DataFrame(ROWS[3:6])],
         "checkpoint": {"interval_steps": 2, "keep_last": 2},
         "run.dir": str(run),
@@ -68,16 +66,18 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     losses = read_losses(run)
 
     (copy,) = run.glob("datasets/train-0-*")
-    assert read_lines(copy) != ROWS[:30]
-    assert sorted(read_lines(copy), key=ROWS.index) == ROWS[:30]
+    assert read_dataset(copy) != ROWS[:30]
+    assert sorted(read_dataset(copy), key=ROWS.index) == ROWS[:30]
     for explained in raylm.explain(run, step=3):
         name, _, line = explained.row.rpartition(":")
-        prompts = [row["prompt"] for row in read_lines(copy)] if "train-0" in name else others["ask"]
+        prompts = [row["prompt"] for row in read_dataset(copy)] if "train-0" in name else others["ask"]
         assert f"user\n{prompts[int(line) - 1]}<|im_end|>" in explained.text
 
     branch = tmp_path / "branch"
-    in_driver.train(settings, {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")})
-    assert (branch / "datasets" / copy.name).read_bytes() == copy.read_bytes()
+    from_checkpoint = {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: has other rows.* the path of this copy"):
+        in_driver.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
+    in_driver.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
     assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
     shutil.rmtree(run / "checkpoints/step-00000004")
     with pytest.raises(CheckpointError, match=r"data\.eval\.0: has other rows"):
@@ -88,13 +88,47 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     assert in_driver.replay(run, 3).is_same
 
 
+def test_every_column_type_from_a_dataset(tmp_path: Path) -> None:
+    import ray.data
+
+    assert_converted(read_dataset(save_object(ray.data.from_arrow(TABLE), tmp_path)), TABLE)
+
+
+@pytest.mark.usefixtures("bucket")
+def test_tasks_save_a_dataset_in_order_even_if_one_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import ray.data
+
+    def die_once(row: dict[str, Any]) -> dict[str, Any]:
+        if row["prompt"] == last_prompt and not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return row
+
+    last_prompt = ROWS[-1]["prompt"]
+    monkeypatch.setattr(copy_writer, "FILE_BYTES", 1500)
+    expected = save_object(ROWS, tmp_path / "list")
+    for method in ("_stage", "_write_file"):  # only in the driver
+        monkeypatch.delattr(copy_writer.CopyWriter, method)
+    dataset = ray.data.from_items(ROWS, override_num_blocks=3).map(die_once)
+    assert read_files(save_object(dataset, tmp_path / "ray").parent) == read_files(expected.parent)
+    stored = CopyFolder(tmp_path, "s3://data/copies").copy_object(DataObject("data", 0, dataset, {}))
+    assert read_dataset(stored.path) == ROWS
+
+
+def test_the_driver_writes_to_a_folder_that_tasks_cannot_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import ray.data
+
+    monkeypatch.chdir(tmp_path)
+    unshared = Path("/proc/self/cwd/copies")  # a different folder in each process
+    assert read_dataset(save_object(ray.data.from_items(ROWS, override_num_blocks=2), unshared)) == ROWS
+
+
 @pytest.mark.slow
-def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
+def test_blocks_of_each_kind_keep_their_order_and_their_values(tmp_path: Path) -> None:
     import ray.data
 
     def convert(dataset: Any, max_rows: int | None = None) -> list[Any]:
-        chunks = encode_object(DataObject("data", 0, dataset, {}), max_rows=max_rows)
-        return [json.loads(line) for line in b"".join(chunks).splitlines()]
+        return read_dataset(save_object(dataset, tmp_path, max_rows=max_rows))
 
     numbers = ray.data.range(400, override_num_blocks=20)
     assert convert(numbers, 333) == [{"id": number} for number in range(333)]
@@ -104,11 +138,11 @@ def test_blocks_of_each_kind_keep_their_order_and_their_values() -> None:
     frame = pd.DataFrame({"text": ["a", None], "ids": [np.arange(1), np.arange(2)]})
     assert convert(ray.data.from_pandas(frame)) == [{"text": "a", "ids": [0]}, {"text": None, "ids": [0, 1]}]
     assert convert(ray.data.range(1).map(lambda row: {"file": Path("a")})) == [{"file": "a"}]
-    with pytest.raises(DataError, match=r"data\.0: row 251: column 'score'"):
-        convert(numbers.map(lambda row: {"score": np.inf if row["id"] == 250 else 0.0}))
-    with pytest.raises(DataError, match=r"data\.0: cannot be read: FileNotFoundError: .*No such file"):
+    with pytest.raises(DataError, match=r"data\.train\.1: row 250: column 'score'"):
+        convert(numbers.map(lambda row: {"score": {1} if row["id"] == 250 else 0.0}))
+    with pytest.raises(DataError, match=r"data\.train\.1: cannot be read: FileNotFoundError: .*No such file"):
         convert(numbers.map(lambda row: {"size": os.path.getsize("/no/such/file")}))
-    with pytest.raises(DataError, match=r"data\.0: has no rows"):
+    with pytest.raises(DataError, match=r"data\.train\.1: has no rows"):
         convert(numbers.flat_map(lambda row: []))
 
 

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Iterable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +14,14 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import load_with_objects
-from raylm.data.sources.readers import read_rows
 from raylm.errors import CheckpointError, DataError, RunDirError
-from raylm.runs.attempts import Attempt, append_attempt
+from raylm.runs.attempts import Attempt, append_attempt, read_attempts
+from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta
 from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_stored_settings, open_run_dir
 from raylm.training.copies import copy_into_run
 from raylm.training.resolve import make_paths_absolute
 from raylm.utils.locks import lock_file
+from tests.tables import read_dataset
 
 RESUME = {"training.resume": "auto"}
 OVERWRITE = {"run.overwrite": True}
@@ -41,9 +43,17 @@ def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bo
         if is_refused:
             raise DataError("a row", "is bad.")
         begin_run(config, run)
-        append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}))
+        origin = None if config.training.resume == "auto" else config.training.resume
+        append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}, origin=origin))
         (run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
-    return "".join(json.loads(row.text or "")["text"] for row in read_rows(config.data.train[0].path))
+    return "".join(row["text"] for row in read_dataset(config.data.train[0].path))
+
+
+def write_checkpoint(run_dir: Path) -> Path:
+    folder = run_dir / "checkpoints" / "step-00000001"
+    folder.mkdir(parents=True)
+    (folder / META_FILE).write_text(json.dumps(asdict(CheckpointMeta(1, {}, attempts=read_attempts(run_dir)))))
+    return folder
 
 
 def list_copies(run_dir: Path) -> list[Path]:
@@ -61,7 +71,7 @@ def test_a_refused_start_leaves_the_copy_and_overwriting_replaces_it(tmp_path: P
         with pytest.raises(DataError, match="is bad"):
             start(tmp_path, rows(texts), OVERWRITE, is_refused=True)
     assert first.exists()
-    assert len(list_copies(tmp_path)) == 2, "the error names a line of the new copy"
+    assert len(list_copies(tmp_path)) == 2, "the error names a row of the new copy"
     assert start(tmp_path, rows("cd"), OVERWRITE) == "cd"
     (second,) = list_copies(tmp_path)
     assert second != first
@@ -107,11 +117,30 @@ def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, capl
     assert start(moved, stream("abc"), limited) == "ab"
 
 
+def test_only_a_run_that_resumes_itself_keeps_its_earlier_rows(tmp_path: Path) -> None:
+    def read_evaluated() -> list[Any]:
+        return read_dataset(load_config(TrainConfig, new / "config.yaml").data.eval[0].path)
+
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    start(old, stream("ab"), {"data.eval": stream("c")})
+    from_checkpoint = {"training.resume": str(write_checkpoint(old))}
+    assert start(old, stream("xyz"), from_checkpoint) == "ab"
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: has other rows"):
+        start(new, stream("xyz"), from_checkpoint)
+    assert start(new, stream("ab"), from_checkpoint | {"data.eval": stream("d")}) == "ab"
+    assert read_evaluated() == rows("d")
+    with pytest.raises(CheckpointError, match="has other rows"):  # even with the old rows in its own folder
+        start(new, stream("xyz"), from_checkpoint)
+    assert start(new, stream("xyz"), RESUME | {"data.eval": stream("e")}) == "ab"
+    assert read_evaluated() == rows("d")
+
+
 def test_an_inserted_evaluation_set_does_not_get_the_rows_of_another(tmp_path: Path) -> None:
     start(tmp_path, rows("ab"), {"data.eval": [stream("c")]})
     start(tmp_path, rows("ab"), RESUME | {"data.eval": [stream("d"), stream("c")]})
     sources = load_config(TrainConfig, tmp_path / "config.yaml").data.eval
-    assert [json.loads(Path(source.path).read_text())["text"] for source in sources] == ["d", "c"]
+    assert [read_dataset(source.path)[0]["text"] for source in sources] == ["d", "c"]
 
 
 def test_a_moved_run_finds_its_copies(tmp_path: Path) -> None:
@@ -128,8 +157,9 @@ def test_the_copy_of_a_run_in_object_storage_is_there(
     storage = {"run.storage_path": "s3://data/runs"}
 
     def list_keys() -> list[str]:
-        return [entry.key for entry in bucket.objects.all() if entry.size]
+        return [entry.key for entry in bucket.objects.all() if entry.size and "_MANIFEST" not in entry.key]
 
+    bucket.put_object(Key="runs/one/datasets/.copying.1/chunk", Body=b"left by a killed process")
     assert start("one", stream("ab"), storage) == "ab"
     (first,) = list_keys()
     assert first.startswith("runs/one/datasets/train-0-")

@@ -1,33 +1,30 @@
-"""Copies of datasets that are Python objects: JSON Lines files that are kept with the results of a command.
+"""Copies of datasets that are Python objects: folders of Parquet files that are kept with a command's results.
 
-The name of a copy ends with the digest of its content, such as `train-0-5d41402abc4b2a76.jsonl`, and the file gets this
-name only when it is complete. So other rows never replace a copy that earlier results need, and equal rows keep their
-file and its fingerprint.
+A copy's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So other rows never replace a copy
+that earlier results need, and equal rows keep their files. Object storage can't rename a folder, so a manifest, written
+last, marks a copy as complete.
 """
 
-import filecmp
+import fnmatch
 import hashlib
 import logging
 import math
 import os
 import re
-import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from raylm.config.load import ConfigT
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
 from raylm.utils.filesystem import (
-    BUFFER_BYTES,
-    as_os_error,
     describe_io_error,
     format_path,
     get_basename,
-    get_scheme,
     join_url,
     open_object,
     resolve_filesystem,
@@ -38,7 +35,8 @@ from raylm.utils.locks import work_folder
 logger = logging.getLogger(__name__)
 
 COPIES_FOLDER = "datasets"
-_COPY_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})\.jsonl")
+_COPY_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
+_MANIFEST = "_MANIFEST"
 _WORK = "copying"
 
 
@@ -55,85 +53,73 @@ class CopyFolder:
     """A folder for copies. It may also have files of the user, which are never deleted.
 
     path: the local folder, absolute.
-    uri: the folder in object storage, if the copies belong there. They are then written to `path` first.
+    uri: the folder in object storage, if the copies belong there.
     """
 
     path: Path
     uri: str | None = None
 
     def locate(self, name: str) -> str:
-        """Returns the path or URL of a file in the folder."""
+        """Returns the path or URL of an entry in the folder."""
         return join_url(self.uri, name) if self.uri else str(self.path / name)
 
     def copy_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Copy:
-        """Reads an object once, and writes its first `max_rows` rows. Raises DataError, and then leaves no file."""
-        from raylm.data.sources.object_rows import encode_object
+        """Reads an object once, and saves its first `max_rows` rows. Raises DataError, and then leaves no new copy."""
+        from raylm.data.sources.copy_writer import CopyWriter, digest_chunks
 
-        logger.info("%s: copying its rows to %s", data_object.where, format_path(self.uri or str(self.path)))
-        return self._write(data_object, encode_object(data_object, max_rows=max_rows))
-
-    def copy_file(self, data_object: DataObject, path: str) -> Copy:
-        """Copies the copy of an object from another folder. Raises DataError."""
-        return self._write(data_object, _read_chunks(path))
+        logger.info("%s: copying its rows to %s", data_object.where, format_path(self._location))
+        with _explain_errors(self._location, "written"), self._open_staging() as staging:
+            filesystem, root = resolve_filesystem(self._location)
+            writer = CopyWriter(filesystem, f"{root}/{staging}")
+            chunks = writer.stage_rows(data_object, max_rows)
+            name = f"{data_object.name}-{digest_chunks(chunks)}"
+            copy = Copy(self.locate(name), is_new=name not in _list_names(self._location))
+            try:
+                files = writer.write_files(data_object, chunks, f"{root}/{name}")
+                if not is_complete(copy.path):
+                    with filesystem.open_output_stream(f"{root}/{name}/{_MANIFEST}") as stream:
+                        stream.write("\n".join(files).encode())
+                if not is_complete(copy.path):
+                    problem = f"has other files than those in its {_MANIFEST}."
+                    raise DataError(format_path(copy.path), problem, "Delete the folder, and try again.")
+            except BaseException:
+                if copy.is_new:
+                    self.delete(name)
+                raise
+        num_rows = sum(chunk.num_rows for chunk in chunks)
+        logger.info("%s: %s in %s", data_object.where, format_count(num_rows, "row"), name)
+        return copy
 
     def delete_copies(self, *, unless_named_in: str = "") -> None:
-        """Deletes all copies, except those whose names occur in a text, such as a configuration. Also deletes the
-        incomplete ones of killed processes. Raises DataError."""
-        if any(self.path.glob(f".{_WORK}.*")):
-            with work_folder(self.path / _WORK):  # which deletes those that no process has locked
-                pass
-        for name in self._list_names():
-            if find_digest(name) and name not in unless_named_in:
+        """Deletes all copies, except those whose names occur in a text, such as a configuration. Also deletes what
+        killed processes have staged. Raises DataError."""
+        for name in _list_names(self._location):
+            if name.startswith(f".{_WORK}."):
+                with self._open_staging():
+                    pass
+            elif find_digest(name) and name not in unless_named_in:
                 self.delete(name)
 
     def delete(self, name: str) -> None:
         """Deletes a copy. Raises DataError."""
-        with self._explain_errors():
-            if self.uri:
-                filesystem, inner_path = resolve_filesystem(self.locate(name))
-                filesystem.delete_file(inner_path)
-            else:
-                (self.path / name).unlink(missing_ok=True)
+        with _explain_errors(self._location, "written"), suppress(FileNotFoundError):
+            filesystem, inner_path = resolve_filesystem(self.locate(name))
+            filesystem.delete_dir(inner_path)
 
-    def _list_names(self) -> list[str]:
-        if not self.uri:
-            return [path.name for path in self.path.glob("*")]
-        from pyarrow import fs
-
-        with self._explain_errors():
-            filesystem, inner_path = resolve_filesystem(self.uri)
-            entries = filesystem.get_file_info(fs.FileSelector(inner_path, allow_not_found=True))
-        return [entry.base_name for entry in entries]
-
-    def _write(self, data_object: DataObject, chunks: Iterable[bytes]) -> Copy:
-        digest = hashlib.sha256()
-        num_rows = 0
-        with self._explain_errors(), work_folder(self.path / _WORK) as work:
-            partial = work / "rows"
-            with partial.open("wb") as file:
-                for chunk in chunks:
-                    file.write(chunk)
-                    digest.update(chunk)
-                    num_rows += chunk.count(b"\n")
-                file.flush()
-                os.fsync(file.fileno())
-            target = self.locate(f"{data_object.name}-{digest.hexdigest()[:16]}.jsonl")
-            size = find_size(target)
-            if self.uri and size != partial.stat().st_size:
-                _upload(partial, target)
-            elif not self.uri and (size is None or not filecmp.cmp(partial, target, shallow=False)):
-                partial.replace(target)
-        logger.info("%s: %s in %s", data_object.where, format_count(num_rows, "row"), get_basename(target))
-        return Copy(target, is_new=size is None)
+    @property
+    def _location(self) -> str:
+        return self.uri or str(self.path)
 
     @contextmanager
-    def _explain_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            problem = f"cannot be written: {describe_io_error(error)}."
-            where = format_path(self.uri or str(self.path))
-            raise DataError(where, problem, "Check the free space and the permissions.") from None
+    def _open_staging(self) -> Iterator[str]:
+        """Yields the name of a new subfolder for incomplete files. Deletes it, and any that killed processes left."""
+        with work_folder(self.path / _WORK) as work:
+            try:
+                yield work.name
+            finally:
+                if self.uri:  # it belongs to one run, so no other process is using them
+                    for name in fnmatch.filter(_list_names(self.uri), f".{_WORK}.*"):
+                        self.delete(name)
 
 
 def find_digest(path: str) -> str | None:
@@ -142,21 +128,20 @@ def find_digest(path: str) -> str | None:
     return match["digest"] if match else None
 
 
-def strip_digest(path: str) -> str:
-    """Returns the name of a file. That of a copy is without its digest, so that it does not depend on the rows."""
-    name = Path(path).name
-    digest = find_digest(name)
-    return name.replace(f"-{digest}", "") if digest else name
+def reject_incomplete_copy(path: str) -> None:
+    """Raises DataError if a dataset's path names a copy that lacks files, for example after a kill."""
+    if find_digest(path) and not is_complete(os.path.expanduser(path)):
+        problem = "this copy of a Python object is missing or incomplete."
+        raise DataError(format_path(path), problem, "Restore the whole folder, or pass the object again.")
 
 
-def find_size(path: str) -> int | None:
-    """Returns the bytes of a local file or of a file in object storage; None if it does not exist. Raises DataError."""
-    if not get_scheme(path):
-        return os.path.getsize(path) if os.path.isfile(path) else None
-    with _explain_read_errors(path):
-        filesystem, inner_path = resolve_filesystem(path)
-        size: int | None = filesystem.get_file_info(inner_path).size
-    return size
+def is_complete(copy: str) -> bool:
+    """Returns whether a copy exists and has exactly the files in its manifest. Raises DataError."""
+    names = _list_names(copy)
+    if _MANIFEST not in names:
+        return False
+    with _explain_errors(copy, "read"), open_object(join_url(copy, _MANIFEST)) as stream:
+        return bool(stream.read() == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode())
 
 
 def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
@@ -212,7 +197,7 @@ def copy_for_results(
         copies[data_object] = Path(copy.path)
         if data_object.is_lazy and copy.is_new and not overwrite and (earlier := _find_unfinished(Path(copy.path))):
             logger.info("%s: continuing with the same rows in their earlier order, %s", data_object.where, earlier.name)
-            Path(copy.path).unlink()
+            folder.delete(get_basename(copy.path))
             copies[data_object] = earlier
         _locate_marker(copies[data_object]).touch()
     config = loaded.with_paths({data_object: str(file) for data_object, file in copies.items()})
@@ -234,41 +219,34 @@ def _find_unfinished(copy: Path) -> Path | None:
     order, also without `random_shuffle`."""
     name = copy.name.rpartition("-")[0]
     for marker in sorted(copy.parent.glob(f"{name}-*.unfinished")):
-        other = marker.with_suffix(".jsonl")
-        if other != copy and find_size(str(other)) == copy.stat().st_size and _sum_rows(other) == _sum_rows(copy):
+        other = marker.with_suffix("")
+        if other != copy and is_complete(str(other)) and _sum_rows(other) == _sum_rows(copy):
             return other
     return None
 
 
-def _sum_rows(path: Path) -> int:
-    """Returns a digest of the lines of a file that does not depend on their order."""
-    with path.open("rb") as file:
-        return sum(int.from_bytes(hashlib.sha256(line).digest()) for line in file)
+def _sum_rows(copy: Path) -> int:
+    """Returns a digest of a copy's rows that doesn't depend on their order."""
+    from raylm.data.sources.readers import read_rows
+
+    texts = (row.text or row.problem for file in copy.glob("*.parquet") for row in read_rows(str(file)))
+    return sum(int.from_bytes(hashlib.sha256(text.encode()).digest()) for text in texts)
 
 
-def _read_chunks(path: str) -> Iterator[bytes]:
-    with _explain_read_errors(path), open_object(path) as stream:
-        while chunk := stream.read(BUFFER_BYTES):
-            yield chunk
+def _list_names(folder: str) -> list[str]:
+    from pyarrow import fs
+
+    with _explain_errors(folder, "read"):
+        filesystem, inner_path = resolve_filesystem(folder)
+        entries = filesystem.get_file_info(fs.FileSelector(inner_path, allow_not_found=True))
+    return sorted(entry.base_name for entry in entries)
 
 
 @contextmanager
-def _explain_read_errors(path: str) -> Iterator[None]:
+def _explain_errors(path: str, action: Literal["read", "written"]) -> Iterator[None]:
     try:
-        with as_os_error():
-            yield
+        yield
     except OSError as error:
-        problem = f"cannot be read: {describe_io_error(error)}."
-        raise DataError(format_path(path), problem, "Check the path and the permissions.") from None
-
-
-def _upload(file: Path, url: str) -> None:
-    """Raises OSError. The file is not renamed in the storage, because S3 renames only files of up to 5 GB."""
-    filesystem, inner_path = resolve_filesystem(url)
-    try:
-        with file.open("rb") as source, filesystem.open_output_stream(inner_path) as target:
-            shutil.copyfileobj(source, target, BUFFER_BYTES)
-    except BaseException:
-        with suppress(OSError):  # closing the stream has stored the first part
-            filesystem.delete_file(inner_path)
-        raise
+        problem = f"cannot be {action}: {describe_io_error(error)}."
+        remedy = "Check the permissions." if action == "read" else "Check the free space and the permissions."
+        raise DataError(format_path(path), problem, remedy) from None

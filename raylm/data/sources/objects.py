@@ -1,7 +1,7 @@
 """Loads a configuration in which datasets are Python objects, such as a `ray.data.Dataset` or a list of rows.
 
 A configuration is frozen, written to files and sent to workers, so it cannot hold an object. It gets a placeholder as
-the path, and is validated before any row is read. Then the object is written to a file (copies.py), whose path replaces
+the path, and is validated before any row is read. Then the object is saved in a folder (copies.py), whose path replaces
 the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
 """
 
@@ -54,6 +54,11 @@ class DataObject:
     def is_lazy(self) -> bool:
         """Whether its rows are computed when they are read, so that they may differ each time."""
         return find_object_type(self.value) in LAZY_TYPES
+
+    @property
+    def is_on_ray(self) -> bool:
+        """Whether it's a `ray.data.Dataset`."""
+        return find_object_type(self.value) == "ray.data.Dataset"
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,6 @@ JSON Lines are split but not parsed here: the workers that render the rows parse
 returned as rows too, so that the driver can report the first one in file order, whichever task finishes first.
 """
 
-import base64
 import csv
 import io
 import itertools
@@ -15,11 +14,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from pydantic import JsonValue
-
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.files import get_suffix, open_bytes
+from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.errors import first_line, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
@@ -248,7 +246,7 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
         reject_lfs_pointer(stream)
         # With a buffer, Arrow reads one page at a time instead of a complete row group.
         file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
-        yield from _read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+        yield from read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
 
 
 def _read_arrow(path: str) -> Iterator[RawRow]:
@@ -264,7 +262,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
             stream.seek(0)
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
-        yield from _read_record_batches(batches)
+        yield from read_record_batches(batches)
 
 
 def reject_lfs_pointer(stream: BinaryIO) -> None:
@@ -274,53 +272,35 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
     stream.seek(0)
 
 
-def _read_record_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator[RawRow]:
-    numbers = itertools.count()
-    for batch in batches:
-        size = 64 if batch.nbytes <= MAX_ROW_BYTES else 1
-        for start in range(0, batch.num_rows, size):
-            part = batch.slice(start, size)
-            if size == 1 and part.nbytes > MAX_ROW_BYTES:
-                yield RawRow(next(numbers), 0, None, _describe_long_row())
-            else:
-                yield from map(_to_raw_row, part.to_pylist(), numbers)
+def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 0) -> Iterator[RawRow]:
+    """Yields the rows of a table as JSON (table_rows.py). first_index: index of the first row in its file."""
+    indices = itertools.count(first_index)
+    try:
+        for batch in batches:
+            if batch.nbytes <= MAX_ROW_BYTES:
+                yield from map(_to_raw_row, iterate_table(batch), indices)
+            elif batch.num_rows == 1:
+                yield RawRow(next(indices), 0, None, _describe_long_row())
+            else:  # one at a time, so that a huge row never becomes a Python object
+                for start in range(batch.num_rows):
+                    yield from read_record_batches([batch.slice(start, 1)], next(indices))
+    except RowProblem as problem:
+        yield RawRow(-1, 0, None, str(problem))
 
 
 def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
-    """Returns a row of a columnar file as JSON. Structs contain null for each key that a row lacks; these keys are
-    removed."""
     try:
-        text = json.dumps(
-            {key: drop_nulls(value) for key, value in row.items()},
-            ensure_ascii=False,
-            allow_nan=False,
-            default=encode_image_bytes,
-        )
-    except (TypeError, ValueError) as error:
-        return RawRow(index, 0, None, f"contains a value that JSON does not support: {error}.")
+        converted = convert_row(row)
+    except RowProblem as problem:
+        return RawRow(index, 0, None, str(problem))
+    text = str(row[JSON_COLUMN]) if row.keys() == {JSON_COLUMN} else dump_row(converted)
     if len(text) > MAX_ROW_BYTES:
         return RawRow(index, 0, None, _describe_long_row())
     return RawRow(index, 0, text)
 
 
-def encode_image_bytes(value: object) -> str:
-    """Returns the content of an image in a column as text. Raises TypeError for other values."""
-    if isinstance(value, bytes):
-        return f"data:;base64,{base64.b64encode(value).decode()}"
-    raise TypeError(f"{type(value).__name__} {value!r:.40}")
-
-
 def _describe_long_row() -> str:
     return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
-
-
-def drop_nulls(value: JsonValue) -> JsonValue:
-    """Returns the value of a column without the nulls that a struct has for the keys that a row lacks."""
-    if isinstance(value, dict):
-        return {key: drop_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
-    if isinstance(value, list):
-        return [drop_nulls(inner) for inner in value]
-    return value
 
 
 def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
@@ -336,8 +316,8 @@ def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
             revision=options.revision,
             streaming=options.streaming and "[" not in options.split,
         )
-        for index, row in enumerate(dataset):
-            yield _to_raw_row(row, index)
+        tables = dataset.with_format("arrow").iter(64)
+        yield from read_record_batches(batch for table in tables for batch in table.to_batches())
     except (FileNotFoundError, ConnectionError, ValueError, datasets.exceptions.DatasetsError) as error:
         raise RowProblem(f"cannot be loaded: {first_line(error)}") from None
 

@@ -16,6 +16,7 @@ from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
 from raylm.data.schema import parse_if_json
+from raylm.data.sources.copies import reject_incomplete_copy
 from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, read_rows
 from raylm.errors import DataError, suggest_name
@@ -70,6 +71,7 @@ def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and d
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
+        reject_incomplete_copy(source.path)
         check_format(source.format, format_path(source.path))
         options = ReadOptions(source.config, source.split, source.revision, source.streaming)
         for path in _list_paths(source.path, setting):

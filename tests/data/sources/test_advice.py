@@ -29,6 +29,7 @@ from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from tests.data.support import bot, chat, user
+from tests.tables import save_object
 
 Row = dict[str, Any]
 SYSTEM = "You are a harbor guide."
@@ -191,7 +192,7 @@ def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokeni
 
 
 def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokenizer: Any, tmp_path: Path) -> None:
-    copy = str(write(tmp_path / "train-0-5d41402abc4b2a76.jsonl", [{"customer": QUESTION, "reply": ANSWER}]))
+    copy = str(save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path))
     advice = advice_for({"path": copy, "weight": 2}, tokenizer)
     assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'customer', 'response': 'reply'}}"
 

@@ -1,6 +1,6 @@
 """Copies of objects are complete or absent, and stored results are reused only for the same rows."""
 
-import json
+import os
 import resource
 from collections.abc import Iterable
 from contextlib import suppress
@@ -11,10 +11,11 @@ import datasets
 import pytest
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows, strip_digest
+from raylm.data.sources.copies import CopyFolder, copy_for_results, count_needed_rows
 from raylm.data.sources.files import fingerprint_file
 from raylm.data.sources.objects import DataObject, load_with_objects
 from raylm.errors import DataError
+from tests.tables import read_dataset
 
 
 def stream(texts: Iterable[str]) -> Any:
@@ -31,7 +32,7 @@ def call(output: Path, data: Any, *, is_interrupted: bool = False, **options: An
 
 
 def read_texts(path: Path) -> str:
-    return "".join(json.loads(line)["text"] for line in path.read_text().splitlines())
+    return "".join(row["text"] for row in read_dataset(path))
 
 
 def test_an_error_of_the_users_function_leaves_no_file(tmp_path: Path) -> None:
@@ -46,8 +47,8 @@ def test_a_full_disk_leaves_no_file(tmp_path: Path) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, limits[1]))
     try:
-        with pytest.raises(DataError, match="cannot be written: File too large"):
-            CopyFolder(tmp_path).copy_object(DataObject("data", 0, [{"text": "a" * 2**21}], {}))
+        with pytest.raises(DataError, match=r"cannot be written: .*File too large"):
+            CopyFolder(tmp_path).copy_object(DataObject("data", 0, [{"text": os.urandom(2**21).hex()}], {}))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert not list(tmp_path.iterdir())
@@ -56,13 +57,14 @@ def test_a_full_disk_leaves_no_file(tmp_path: Path) -> None:
 def test_equal_rows_keep_their_file_and_other_rows_replace_it_only_after_success(tmp_path: Path) -> None:
     output = tmp_path / "out.jsonl"
     first = call(output, stream("abc"))
-    fingerprint = fingerprint_file(str(first))
+    (file,) = first.glob("*.parquet")
+    fingerprint = fingerprint_file(str(file))
     refused = call(output, stream("abd"), is_interrupted=True)
     assert refused != first
     assert call(output, stream("abc")) == first
-    assert fingerprint_file(str(first)) == fingerprint
+    assert fingerprint_file(str(file)) == fingerprint
     assert list(first.parent.iterdir()) == [first]
-    first.write_text(first.read_text().replace("a", "x"))
+    file.write_bytes(file.read_bytes()[:-1])
     assert read_texts(call(output, stream("abc"))) == "abc"
     call(output, stream("abd"), is_shared=True)
     assert first.exists()
@@ -84,12 +86,6 @@ def test_an_interrupted_overwrite_continues_with_its_own_order(tmp_path: Path) -
         call(output, stream(first), is_interrupted=True)
         call(output, stream(second), is_interrupted=True, overwrite=True)
         assert read_texts(call(output, stream("bac"))) == second
-
-
-def test_the_seeds_of_rows_do_not_depend_on_the_digest_of_their_copy(tmp_path: Path) -> None:
-    names = {strip_digest(str(call(tmp_path / "out.jsonl", stream(texts)))) for texts in ("ab", "abc")}
-    assert names == {"data-0.jsonl"}
-    assert strip_digest("a/train-0-2026.jsonl") == "train-0-2026.jsonl"
 
 
 def test_the_limit_leaves_room_for_the_sample() -> None:

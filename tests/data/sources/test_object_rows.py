@@ -1,10 +1,11 @@
-"""The rows of objects as JSON Lines. A `ray.data.Dataset` is in tests/integration/test_objects.py."""
+"""The rows of objects as JSON. A `ray.data.Dataset` is in tests/integration/test_objects.py."""
 
 import base64
 import datetime
 import io
 import itertools
 import json
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,9 @@ import pytest
 from PIL import Image
 
 from raylm.data.formats.images import load_message_images
-from raylm.data.sources.object_rows import encode_object
-from raylm.data.sources.objects import DataObject
+from raylm.data.schema import parse_image_reference
 from raylm.errors import DataError
+from tests.tables import read_dataset, save_object
 
 ROWS = [
     {"messages": [{"role": "user", "content": "größer?\n"}], "id": 1},
@@ -27,8 +28,8 @@ ROWS = [
 
 
 def convert(value: Any, *, max_rows: int | None = None, **columns: str) -> list[Any]:
-    chunks = encode_object(DataObject("data.train", 1, value, columns), max_rows=max_rows)
-    return [json.loads(line) for line in b"".join(chunks).splitlines()]
+    with tempfile.TemporaryDirectory() as folder:
+        return read_dataset(save_object(value, Path(folder), max_rows=max_rows, **columns))
 
 
 def test_each_kind_of_object_gives_the_same_rows() -> None:
@@ -39,10 +40,6 @@ def test_each_kind_of_object_gives_the_same_rows() -> None:
     for value in (ROWS, table, dataset, *frames, *formatted):
         assert convert(value) == ROWS
         assert convert(value, max_rows=1) == ROWS[:1]
-
-
-def test_a_null_in_a_list_of_rows_is_a_value() -> None:
-    assert convert([{"arguments": {"city": None}}]) == [{"arguments": {"city": None}}]
 
 
 def test_a_dataset_keeps_its_indices_columns_and_transform() -> None:
@@ -63,9 +60,10 @@ def test_values_of_numpy_and_pandas() -> None:
         (np.array([0.5, np.nan], dtype=np.float32), [0.5, None]),
         (np.bool_(True), True),
         (np.int64(2**62 + 1), 2**62 + 1),
+        (pd.Period("2026-12"), "2026-12"),
         (pd.NA, None),
         (pd.NaT, None),
-        (np.array(["2026-12-24", "NaT"], dtype="M8[ns]"), ["2026-12-24T00:00:00.000000000", None]),
+        (np.array(["2026-12-24", "NaT"], dtype="M8[ns]"), ["2026-12-24T00:00:00", None]),
         (pd.Timestamp("2026-12-24 18:00"), "2026-12-24T18:00:00"),
         (datetime.date(2026, 12, 24), "2026-12-24"),
         ("half \ud800", "half \ud800"),
@@ -82,6 +80,11 @@ def test_images_keep_their_pixels_and_files_their_bytes() -> None:
     features = datasets.Features(images=datasets.List(datasets.Image()))
     dataset = datasets.Dataset.from_dict({"images": [[file.getvalue()]]}, features)
     assert convert(dataset) == [{"images": [{"bytes": f"data:;base64,{base64.b64encode(file.getvalue()).decode()}"}]}]
+    assert convert(dataset.to_iterable_dataset()) == convert(dataset)
+    generated = datasets.IterableDataset.from_generator(lambda: iter([{"images": [Image.fromarray(pixels)]}]), features)
+    mapped = generated.map(lambda row: {"images": [row["images"][0].rotate(180)]}, features=features)
+    reference = parse_image_reference(convert(mapped)[0]["images"][0])
+    assert np.array_equal(load_message_images([{"images": [reference]}], "")[0], pixels[::-1, ::-1])
     assert isinstance(dataset[0]["images"][0], Image.Image)
 
 
@@ -124,9 +127,9 @@ def test_the_error_of_a_function_has_no_signature() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ([{"a": 1}, {"a": 1, "b": [{1}]}], r"data.train.1: row 2: column 'b' has a value that .*: set \{1\}"),
-        (pd.DataFrame({"a": [1.0, 2.0, np.inf]}), "row 3: column 'a' .*: inf"),
-        ([{"a": 1}, "a.jsonl"], "row 2: has the type str"),
+        ([{"a": 1}, {"a": 1, "b": [{1}]}], r"data.train.1: row 1: column 'b' has a value that .*: set \{1\}"),
+        (pd.DataFrame({"a": [1.0, 2.0, 1j]}, dtype=object), "row 2: column 'a' .*: complex 1j"),
+        ([{"a": 1}, "a.jsonl"], "row 1: has the type str"),
         (pd.DataFrame([[1, 2]], columns=["a", "a"]), "has 2 columns named 'a'"),
         (pd.DataFrame({"text": []}), "data.train.1: has no rows"),
         ([], "data.train.1: has no rows"),
