@@ -91,7 +91,8 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
 def test_every_column_type_from_a_dataset(tmp_path: Path) -> None:
     import ray.data
 
-    assert_converted(read_dataset(save_object(ray.data.from_arrow(TABLE), tmp_path)), TABLE)
+    table = TABLE.drop_columns("string_view")  # which Ray refuses
+    assert_converted(read_dataset(save_object(ray.data.from_arrow(table), tmp_path)), table)
 
 
 @pytest.mark.usefixtures("bucket")
