@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 MAX_ROW_BYTES = 64 * 2**20
-_PARQUET_ROWS = 16
+PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
+"""With a buffer, Arrow reads one page at a time instead of a complete row group."""
+PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
 _HEADER_CHARS = 2**16
 """Characters of a CSV file's first line that determine its separator."""
@@ -68,6 +70,8 @@ class ReadOptions:
     split: str = "train"
     revision: str | None = None
     streaming: bool = True
+    start: int = 0
+    stop: int | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
@@ -244,9 +248,8 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
 
     with open_random_access(path) as stream:
         reject_lfs_pointer(stream)
-        # With a buffer, Arrow reads one page at a time instead of a complete row group.
-        file = pq.ParquetFile(stream, buffer_size=2**20, pre_buffer=False)
-        yield from read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+        file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
+        yield from read_record_batches(file.iter_batches(batch_size=PARQUET_ROWS, use_threads=False))
 
 
 def _read_arrow(path: str) -> Iterator[RawRow]:
@@ -273,19 +276,19 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
 
 
 def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 0) -> Iterator[RawRow]:
-    """Yields the rows of a table as JSON (table_rows.py). first_index: index of the first row in its file."""
+    """Yields exactly one RawRow for each row of a table. first_index: index of the first row in its file."""
     indices = itertools.count(first_index)
-    try:
-        for batch in batches:
-            if batch.nbytes <= MAX_ROW_BYTES:
+    for batch in batches:
+        if batch.nbytes <= MAX_ROW_BYTES:
+            try:
                 yield from map(_to_raw_row, iterate_table(batch), indices)
-            elif batch.num_rows == 1:
-                yield RawRow(next(indices), 0, None, _describe_long_row())
-            else:  # one at a time, so that a huge row never becomes a Python object
-                for start in range(batch.num_rows):
-                    yield from read_record_batches([batch.slice(start, 1)], next(indices))
-    except RowProblem as problem:
-        yield RawRow(-1, 0, None, str(problem))
+            except RowProblem as problem:  # with the column names, so it affects every row
+                yield from (RawRow(next(indices), 0, None, str(problem)) for _ in range(batch.num_rows))
+        elif batch.num_rows == 1:
+            yield RawRow(next(indices), 0, None, _describe_long_row())
+        else:  # one at a time, so that a huge row never becomes a Python object
+            for start in range(batch.num_rows):
+                yield from read_record_batches([batch.slice(start, 1)], next(indices))
 
 
 def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:

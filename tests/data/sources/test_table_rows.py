@@ -51,12 +51,15 @@ def test_every_column_type_from_every_source(kind: str, tmp_path: Path) -> None:
     assert_converted(read_dataset(path), table)
 
 
-def test_unused_columns_do_not_change_what_is_trained(tiny_model_dir: Path, tmp_path: Path) -> None:
-    plain = pd.DataFrame({"prompt": ["hello", "world"], "response": ["world", "hello"]})
-    plain.to_parquet(tmp_path / "plain.parquet")
-    dated = plain.assign(created_at=pd.Timestamp("2026-01-01"), score=float("inf"), latency=pd.Timedelta(seconds=1))
-    dated.to_parquet(tmp_path / "dated.parquet")
-    settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64}
+@pytest.mark.parametrize("selection", [{}, {"data.max_rows": 3}, {"data.sample": 0.5}])
+def test_unused_columns_do_not_change_what_is_trained(
+    selection: dict[str, float], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    unused = TABLE.drop_columns("messages")
+    table = pa.concat_tables([unused.append_column("text", pa.array(["hello", "hello world"]))] * 8)
+    pq.write_table(table, tmp_path / "wide.parquet")
+    pq.write_table(table.select(["text"]), tmp_path / "plain.parquet")
+    settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64, **selection}
     first, second = (
         raylm.plan(settings, {"data.train": str(file)}, tokens_per_second=1) for file in tmp_path.glob("*.parquet")
     )
