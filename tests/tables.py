@@ -26,7 +26,7 @@ _UUID = "12345678-1234-5678-1234-567812345678"
 COLUMNS: dict[str, tuple[pa.Array, list[Any]]] = {
     "string": (pa.array(["größer?\n", None]), ["größer?\n", None]),
     "large_string": (pa.array(["a", ""], pa.large_string()), ["a", ""]),
-    "string_view": (pa.array(["a", "b"], pa.string_view()), ["a", "b"]),
+    "string_view": (pa.array([["a"], []], pa.large_list(pa.string_view())), [["a"], []]),
     "category": (pa.array(["a", "a"]).dictionary_encode(), ["a", "a"]),
     "integer": (pa.array([2**62 + 1, 0]), [2**62 + 1, 0]),
     "boolean": (pa.array([True, None]), [True, None]),

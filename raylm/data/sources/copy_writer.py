@@ -20,7 +20,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -31,7 +30,6 @@ from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN
 from raylm.errors import DataError, first_line
-from raylm.utils.cluster import stream_tasks
 from raylm.utils.ray_internals import copy_with_own_context
 from raylm.utils.urls import hide_secrets
 
@@ -102,18 +100,9 @@ class CopyWriter:
         """Writes the staged rows to a folder, and returns the names of its files. Raises OSError."""
         self.filesystem.create_dir(folder)
         plans = _plan_files(chunks, folder)
-
-        def write_parquet(item: dict[str, Any]) -> Iterator[dict[str, Any]]:
-            plan = plans[item["file"]]
-            with suppress(OSError):
-                self._write_file(plan)
-                yield {"path": plan.path}
-
         written = set()
         if data_object.is_on_ray:
-            items = [{"file": number} for number in range(len(plans))]
-            results = stream_tasks(write_parquet, items, name=f"raylm-save-{data_object.name}")
-            written = {result["path"] for result in results}
+            written = self._write_on_ray(plans, f"raylm-save-{data_object.name}")
             if len(written) < len(plans):
                 logger.info("%s: some nodes can't write to %s, so the driver does", data_object.where, folder)
         for plan in plans:
@@ -152,6 +141,20 @@ class CopyWriter:
         staged.set_name(f"raylm-copy-{data_object.name}")
         for table in staged.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
             yield from (pickle.loads(row["result"]) for row in table.to_pylist())  # noqa: S301  (our own tasks)
+
+    def _write_on_ray(self, plans: Sequence[_FilePlan], name: str) -> set[str]:
+        """Returns the paths that the tasks were able to write."""
+        import ray.data
+
+        def write_parquet(row: dict[str, int]) -> Iterator[dict[str, str]]:
+            plan = plans[row["item"]]
+            with suppress(OSError):
+                self._write_file(plan)
+                yield {"path": plan.path}
+
+        written = ray.data.from_items(list(range(len(plans))), override_num_blocks=len(plans)).flat_map(write_parquet)
+        written.set_name(name)
+        return {row["path"] for row in written.iter_rows()}
 
     def _stage(self, chunk: Chunk) -> Chunk:
         with self.filesystem.open_output_stream(f"{self.staging}/{chunk.name}") as stream:

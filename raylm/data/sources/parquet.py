@@ -148,6 +148,7 @@ class _Cursor:
         self._batches = batches
         self._batch = next(batches)
         self._start = first_index
+        self._schema = pa.schema(map(_replace_views, self._batch.schema))
 
     def take(self, rows: np.ndarray) -> Iterator[pa.RecordBatch]:
         """Yields the rows with these ascending indices."""
@@ -156,8 +157,24 @@ class _Cursor:
                 self._start += self._batch.num_rows
                 self._batch = next(self._batches)
             count = np.searchsorted(rows, self._start + self._batch.num_rows)
-            yield self._batch.take(rows[:count] - self._start)
+            batch = self._batch if self._batch.schema == self._schema else self._batch.cast(self._schema)
+            yield batch.take(rows[:count] - self._start)
             rows = rows[count:]
+
+
+def _replace_views(field: pa.Field) -> pa.Field:
+    """Returns a field without string and binary views, from which Arrow can't take rows."""
+    if pa.types.is_string_view(field.type):
+        return field.with_type(pa.large_string())
+    if pa.types.is_binary_view(field.type):
+        return field.with_type(pa.large_binary())
+    if pa.types.is_struct(field.type):
+        return field.with_type(pa.struct(map(_replace_views, field.type)))
+    if pa.types.is_list(field.type):
+        return field.with_type(pa.list_(_replace_views(field.type.value_field)))
+    if pa.types.is_large_list(field.type):
+        return field.with_type(pa.large_list(_replace_views(field.type.value_field)))
+    return field
 
 
 @lru_cache(maxsize=32)

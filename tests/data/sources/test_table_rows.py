@@ -27,7 +27,7 @@ def write_arrow(table: pa.Table, folder: Path) -> Path:
 
 
 NOT_IN_DATASETS = ["map", "uuid"]
-NOT_IN_PANDAS = ["struct", "json", "map", "end_of_time"]
+NOT_IN_PANDAS = ["string_view", "struct", "json", "map", "end_of_time"]
 SOURCES: dict[str, tuple[Callable[[pa.Table, Path], Any], list[str]]] = {
     "parquet": (write_parquet, []),
     "arrow": (write_arrow, []),
@@ -56,7 +56,8 @@ def test_unused_columns_do_not_change_what_is_trained(
     selection: dict[str, float], tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     unused = TABLE.drop_columns("messages")
-    table = pa.concat_tables([unused.append_column("text", pa.array(["hello", "hello world"]))] * 8)
+    texts = pa.array(["hello", "hello world"], pa.string_view())
+    table = pa.concat_tables([unused.append_column("text", texts)] * 8)
     pq.write_table(table, tmp_path / "wide.parquet")
     pq.write_table(table.select(["text"]), tmp_path / "plain.parquet")
     settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64, **selection}
