@@ -23,6 +23,7 @@ import torch
 from examples.vision.tiny import build_model as build_vision_model
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.sockets import create_short_link
+from tests.fake_hub import FakeHub, serve_hub
 from tests.ranks import Ranks
 from tests.suites import SharedProcesses, suite_of
 from tests.tiny import build_tiny_model, build_tokenizer, set_default_sampling
@@ -260,6 +261,13 @@ def bucket(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     found = boto3.resource("s3", endpoint_url=s3_server).Bucket("data")
     found.create()
     return found
+
+
+@pytest.fixture
+def hub() -> Iterator[FakeHub]:
+    """A local Hugging Face Hub with the private dataset org/rows, to which this process is logged in."""
+    with serve_hub() as fake_hub:
+        yield fake_hub
 
 
 @pytest.fixture(scope="module")

@@ -147,12 +147,14 @@ def _prepare(options: Namespace) -> None:
     from functools import reduce
 
     from raylm.data.sources.resolve import list_files
+    from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.tokenization.report import DataReport
     from raylm.data.tokenization.window_reader import WindowReader, open_dataset
     from raylm.utils.cluster import connect_to_ray
 
     config = _load_config(options, "prepare")
     source = _locate_tokenizer(config)
+    warn_about_unknown_variables(config.data.template, source.load(), source.name, config.data.chat_template_kwargs)
     summaries: dict[str, Any] = {}
     with (
         connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1),

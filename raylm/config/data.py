@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Annotated, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, ValueT, convert_path
 
@@ -48,15 +48,19 @@ class SourceConfig(BaseConfig):
     are joined, and can be missing in a row: {question: [context, problem]}."""
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
-    next epoch."""
-    config: str | None = None
-    """Configuration (subset) of a hub dataset."""
-    split: str = "train"
-    """Split of a hub dataset, such as `train[:10%]` or `train+test`."""
-    revision: str | None = None
-    """Branch, tag or commit of a hub dataset."""
-    streaming: bool = True
-    """Stream a hub dataset instead of downloading it first. Parts of splits are always downloaded."""
+    next epoch. Only for `data.train`."""
+    config: str | None = Field(default=None, min_length=1)
+    """Config (subset) of a Hub dataset or folder, as declared in its README.md."""
+    split: str | None = Field(default=None, min_length=1)
+    """Split of a Hub dataset or folder, such as `test`, `train[:10%]` or `train+validation`. If the dataset has splits,
+    the default is `train`, but evaluation requires an explicit split."""
+    revision: str | None = Field(default=None, min_length=1)
+    """Branch, tag or commit of a Hub dataset."""
+
+    def refuse(self, *names: str, reason: str) -> None:
+        """Raises ValueError if any of these settings is set. reason: completes "`name` has no effect …"."""
+        for name in self.model_dump(include=set(names), exclude_defaults=True):
+            raise ValueError(f"`{name}` has no effect {reason}. Remove it")
 
 
 class EvalSourceConfig(SourceConfig):
@@ -120,22 +124,30 @@ def _refuse_objects(value: ValueT) -> ValueT:
     return value
 
 
-Sources = Annotated[
+def _refuse_weights(sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
+    for source in sources:
+        source.refuse("weight", reason="outside data.train")
+    return sources
+
+
+TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
 ]
+Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
     tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
+    AfterValidator(_refuse_weights),
 ]
 
 
 class DataConfig(BaseConfig):
     """Datasets, and how their rows become packed sequences of tokens."""
 
-    train: Sources = Field(min_length=1)
+    train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import EvalSources, SourceConfig, wrap_in_list, wrap_path_in_section
+from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
 
@@ -21,7 +21,7 @@ class TaskConfig(BaseConfig):
     keys of the row.
     """
 
-    data: Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)]
+    data: Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)]
     """File, URL or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
     choices and answers."""
     prompt: str = ""
@@ -67,6 +67,14 @@ class TaskFile(BaseConfig):
 
     tasks: dict[str, TaskConfig]
     suites: dict[str, tuple[str, ...]] = {}
+
+    @model_validator(mode="after")
+    def check_data(self) -> Self:
+        for name, task in self.tasks.items():
+            task.data.refuse("format", "columns", "weight", "name", reason=f"in the data of the task {name}")
+            if task.data.path.startswith(HARNESS):
+                task.data.refuse("config", "split", "revision", reason=f"on {task.data.path}, which loads its own data")
+        return self
 
 
 class PeriodicEvaluationConfig(BaseConfig):

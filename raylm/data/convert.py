@@ -20,6 +20,8 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "does not end with .jsonl.", "`datasets` and pandas can convert JSON Lines.")
     if target.exists():
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
+    if any(source.weight != 1 for source in config.train):
+        raise DataError("weight", "has no effect on a conversion.", "Remove it.")
     num_rows = 0
     try:
         with work_folder(target) as work_dir:

@@ -16,16 +16,17 @@ import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.batching.split import select_held_out, select_part
-from raylm.data.sources.files import get_file_size
+from raylm.data.sources.files import get_file_size, get_suffix
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import read_files
+from raylm.data.sources.readers import count_rows
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowReader, open_dataset
-from raylm.utils.filesystem import get_scheme
+from raylm.utils.filesystem import WEB_SCHEMES, get_scheme
 
 SAMPLE_ROWS = 512
 """Number of rows per file that an estimate reads. With more than 32 files, it is lower."""
@@ -183,10 +184,10 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
         size = get_file_size(file.path)
         if origin == "tokenized":
             origin = "sample"
-        if Path(file.path).suffix == ".parquet" and not get_scheme(file.path):
-            import pyarrow.parquet as pq
-
-            size_factors[number] *= pq.ParquetFile(file.path).metadata.num_rows / sample_rows
+        rows = file.options
+        has_footer = get_suffix(file.path) == ".parquet" and get_scheme(file.path) not in WEB_SCHEMES
+        if has_footer or rows.start or rows.stop:
+            size_factors[number] *= ((rows.stop or count_rows(file.path)) - rows.start) / sample_rows
         elif size is None:
             origin = "beginning"
         else:

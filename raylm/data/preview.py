@@ -11,6 +11,7 @@ from raylm.config.objective import PAIRS
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
+from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
     config = config.model_copy(update=limits)
     files = list_files(config.train)
     tokenizer = source.load()
+    warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
     row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
     for raw in read_files(range(len(files)), files, config, seed=0):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():

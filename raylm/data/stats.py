@@ -18,6 +18,7 @@ from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
+from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -54,7 +55,9 @@ def compute_data_stats(
     Raises DataError and ModelError.
     """
     files = list_files(config.train)
-    row_tokenizer = build_row_tokenizer(files, config, source)
+    tokenizer = source.load()
+    warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
+    row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
     heads = [
         row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)
         for raw in read_files(range(len(files)), files, config, seed=seed)

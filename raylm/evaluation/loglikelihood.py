@@ -120,12 +120,18 @@ class LoglikelihoodScorer(ABC):
         needs_chat: whether a task needs the chat template.
         text_only: whether to reject rows with images.
         """
-        from raylm.data.templates.resolve import AUTO, find_reasoning_markers, load_chat_template
+        from raylm.data.templates.resolve import (
+            AUTO,
+            find_reasoning_markers,
+            load_chat_template,
+            warn_about_unknown_variables,
+        )
         from raylm.data.tokenization.row_renderer import detect_added_bos
         from raylm.data.tokenization.source import build_row_tokenizer
 
         config = self._config
         self._tokenizer = source.load()
+        warn_about_unknown_variables(config.template, self._tokenizer, source.name, config.chat_template_kwargs)
         self._bos = detect_added_bos(self._tokenizer)
         self._template = None
         if needs_chat:

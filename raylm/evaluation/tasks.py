@@ -12,7 +12,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import SourceConfig
+from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.data.prompts import PromptParser
@@ -97,9 +97,9 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
                     reward.model_copy(update={"path": _resolve_next_to(name, reward.path)}) for reward in task.rewards
                 )
                 task = task.model_copy(update={"rewards": rewards})
-                tasks[key] = _replace_data_path(task, folder_of_file / Path(task.data.path).expanduser())
+                tasks[key] = _resolve_data_path(task, folder_of_file)
         elif name.startswith(HARNESS):
-            tasks[name] = TaskConfig(data=SourceConfig(path=name))
+            tasks[name] = TaskConfig(data=EvalSourceConfig(path=name))
         elif name in shipped.tasks:
             tasks[name] = _use_local_file(name, shipped.tasks[name], folder)
         else:
@@ -137,13 +137,15 @@ def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConf
     if len(matches) != 1:
         problem = f"has {len(matches) or 'no'} files for the task {name}."
         raise DataError(f"task_data={folder}", problem, f"Add {name}.jsonl, or a folder {name} with one file.")
-    return _replace_data_path(task, matches[0])
+    return task.model_copy(update={"data": EvalSourceConfig(path=str(matches[0]))})
 
 
-def _replace_data_path(task: TaskConfig, path: Path) -> TaskConfig:
-    if (get_scheme(task.data.path) or task.data.path.startswith(HARNESS)) and not path.is_file():
+def _resolve_data_path(task: TaskConfig, folder: Path) -> TaskConfig:
+    """Makes a local data path relative to the folder of the task's YAML file."""
+    if get_scheme(task.data.path) or task.data.path.startswith(HARNESS):
         return task
-    return task.model_copy(update={"data": SourceConfig(path=str(path))})
+    path = folder / Path(task.data.path).expanduser()
+    return task.model_copy(update={"data": task.data.model_copy(update={"path": str(path)})})
 
 
 @dataclass(frozen=True, slots=True)

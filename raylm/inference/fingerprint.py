@@ -70,7 +70,7 @@ def fingerprint_inference(
     file_versions = {}
     for file in files:
         name = format_path(file.path)
-        while name in inputs:  # splits of one hub dataset
+        while name in inputs:  # slices of one file
             name += "+"
         inputs[name] = _digest({**file.get_row_settings(), "path": ""})
         version = fingerprint_content(file)

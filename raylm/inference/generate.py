@@ -24,7 +24,7 @@ from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.presets import read_template
-from raylm.data.templates.resolve import AUTO, PLAIN
+from raylm.data.templates.resolve import AUTO, PLAIN, warn_about_unknown_variables
 from raylm.engines.defaults import log_context_length
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
 from raylm.engines.vllm_engine import RESERVED, check_hub_weights, make_engine_environment
@@ -107,7 +107,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     """Makes the checks that need neither Ray nor weights. Raises RaylmError."""
     check_output(config.output)
     check_engine_keys(config.engine, RESERVED)
-    files = list_files(config.data, "the setting data")
+    files = list_files(config.data, "the setting data", for_training=False)
     _check_output_is_no_input(config, files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
@@ -172,6 +172,7 @@ def _check_template(config: GenerateConfig, folder: str) -> None:
         )
     if config.template not in (AUTO, PLAIN):
         read_template(config.template)
+    warn_about_unknown_variables(config.template, tokenizer, config.model, config.chat_template_kwargs)
 
 
 def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], result_log: ResultLog) -> float | None:

@@ -25,6 +25,7 @@ from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import get_final_answer
+from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.inference.batches import READ_CPUS, decode_batches, encode_batches, read_unfinished_batches
 from raylm.inference.fingerprint import fingerprint_inference
@@ -69,14 +70,14 @@ class ScoreResult(ReadableResult):
 def check_scoring(config: ScoreConfig) -> None:
     """Raises RaylmError for a wrong output, file or model. Reads no rows."""
     check_output(config.output)
-    list_files(config.data, "the setting data")
+    list_files(config.data, "the setting data", for_training=False)
     _check_model(config.model_copy(update={"model": find_exported_model(config.model)}))
 
 
 def run_scoring(config: ScoreConfig) -> ScoreResult:
     """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
     check_output(config.output)
-    files = list_files(config.data, "the setting data")
+    files = list_files(config.data, "the setting data", for_training=False)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)
@@ -155,6 +156,7 @@ class ScoreStage:
             torch.set_num_threads(config.num_cpus)
         source = TokenizerSource(folder, config.model)
         tokenizer = source.load()
+        warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
         data_config = DataConfig(
             train=config.data,
             template=config.template,

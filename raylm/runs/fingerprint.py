@@ -69,7 +69,7 @@ class File:
 def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
     """Returns a string that changes with the content, and not with its folder. Runs none of the user's code.
 
-    Returns UNKNOWN for a server, a web file without an ETag or a date, and a hub dataset without a known commit. The
+    Returns UNKNOWN for a server, and for a web file without an ETag or a date. The
     fingerprint of a dataset file includes its modification time, because only its beginning and end are read. Raises
     ModelError, DataError and OSError if the content cannot be read.
     """

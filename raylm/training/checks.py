@@ -7,7 +7,7 @@ package, so most errors are raised within a second. `check_device` runs after Ra
 from dataclasses import replace
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, DataError, suggest_name
+from raylm.errors import ConfigError
 from raylm.optim.checks import warn_about_default_learning_rate
 from raylm.runs.run_dir import check_run_dir
 from raylm.training.resolve import ResolvedRun, resolve
@@ -32,7 +32,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
     the result of importing its environment."""
     config = resolved.config
-    from raylm.data.templates.resolve import load_chat_template
+    from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.tokenization.source import build_row_tokenizer
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
@@ -62,11 +62,7 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
             problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
     build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
-    if config.data.chat_template_kwargs:
-        template = load_chat_template(config.data.template, tokenizer, model.path)
-        for name in config.data.chat_template_kwargs.keys() - template.variables:
-            remedy = suggest_name(name, sorted(template.variables)) if template.variables else "Remove it."
-            raise DataError("data.chat_template_kwargs", f"{template.name} has no variable {name!r}.", remedy)
+    warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, model.path)

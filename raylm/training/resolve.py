@@ -34,6 +34,7 @@ from raylm.training.code_fingerprints import digest_code
 from raylm.training.fingerprint import pin_date, pin_learning_rate
 from raylm.training.resume import find_origin, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
+from raylm.utils.hub_files import get_commit
 from raylm.utils.imports import load_function
 from raylm.utils.ray_jobs import check_shared_folder
 from raylm.utils.urls import has_hidden_argument
@@ -76,6 +77,11 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     config = pin_learning_rate(config, earlier_fingerprint)
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
+    pinned = {
+        "train": _pin_datasets(config.data.train, train_files),
+        "eval": _pin_datasets(config.data.eval, eval_files),
+    }
+    config = config.model_copy(update={"data": config.data.model_copy(update=pinned)})
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
@@ -175,6 +181,12 @@ def _make_source_absolute(source: SourceConfig) -> SourceConfig:
     if is_local:
         path = os.path.abspath(local)
     return source.model_copy(update={"path": path})
+
+
+def _pin_datasets(sources: tuple[SourceConfig, ...], files: tuple[SourceFile, ...]) -> tuple[SourceConfig, ...]:
+    """Sets each Hub dataset's `revision` to the commit of its files, so the run's config.yaml names the same rows."""
+    commits = {file.source: get_commit(file.path) for file in files}
+    return tuple(source.model_copy(update={"revision": commits[number]}) for number, source in enumerate(sources))
 
 
 def _pin_commits(config: TrainConfig) -> TrainConfig:

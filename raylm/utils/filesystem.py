@@ -1,4 +1,4 @@
-"""Access to files at URLs: object storage through Arrow's file systems, the web through fsspec.
+"""Access to files at URLs: object storage through Arrow's file systems, the web through fsspec, and the Hub.
 
 Credentials come from the environment, never from a URL, because URLs appear in logs and run directories. Keys
 are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.errors import DataError, first_line
+from raylm.utils.hub_files import HUB_SCHEME, HubFile, get_commit
 from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import has_hidden_part, hide_secrets
 
@@ -127,9 +128,11 @@ def _open_s3(bucket: str, options: str) -> "FileSystem":
 
 
 def open_object(path: str) -> "RawIOBase | NativeFile":
-    """Opens a local file, an object or a web file for reading, unbuffered. Raises OSError and DataError."""
+    """Opens a local file, an object, a Hub file or a web file for reading, unbuffered. Raises OSError and DataError."""
     if not get_scheme(path):
         return open(path, "rb", buffering=0)
+    if get_scheme(path) == HUB_SCHEME:
+        return HubFile(path)
     check_url(path)
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
@@ -145,6 +148,8 @@ def open_random_access(path: str) -> "BinaryIO | NativeFile":
     """
     import shutil
 
+    if get_scheme(path) == HUB_SCHEME:
+        return HubFile(path)
     if get_scheme(path) not in WEB_SCHEMES:
         system, inner = resolve_filesystem(path)
         return system.open_input_file(inner)
@@ -160,6 +165,8 @@ def read_version(path: str) -> str:
 
     Raises OSError and DataError.
     """
+    if get_scheme(path) == HUB_SCHEME:
+        return get_commit(path) or ""
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
             info = _open_web(path).info(path)
@@ -196,7 +203,7 @@ def as_os_error() -> Iterator[None]:
         cause = (isinstance(error, FileNotFoundError) and error.__cause__) or error
         if isinstance(cause, TimeoutError):
             raise TimeoutError(describe_io_error(cause)) from None
-        if isinstance(cause, ClientError):
+        if isinstance(cause, ClientError | ConnectionError):
             raise ConnectionError(describe_io_error(cause)) from None
         if isinstance(cause, OSError) and cause.errno is not None:
             raise OSError(cause.errno, describe_io_error(cause)) from None

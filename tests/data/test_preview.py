@@ -4,7 +4,9 @@ from typing import Any
 
 import pytest
 
-from raylm.data.preview import decode_tokens, mark_trained
+from raylm.config.data import DataConfig
+from raylm.data.preview import decode_tokens, mark_trained, preview_rows
+from raylm.data.tokenization.source import TokenizerSource
 from raylm.models.tokenizer import load_tokenizer
 
 TEXTS = [
@@ -77,3 +79,17 @@ def test_only_repeated_control_tokens_are_abbreviated() -> None:
     other.add_tokens(["<td>"])
     other.add_special_tokens({"eos_token": "</s>"})
     assert texts_of(other, "<td><td></s></s>") == ["<td>", "<td>", "[2 x </s>]", ""]
+
+
+@pytest.mark.parametrize("key", ["enable_thinking", "enable_thinkng"])
+def test_a_misspelled_template_variable_gets_a_warning(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, key: str
+) -> None:
+    tokenizer = load_tokenizer(str(tiny_model_dir))
+    tokenizer.save_pretrained(tmp_path)
+    (tmp_path / "chat_template.jinja").write_text("{{ 'Think.' if enable_thinking }}" + tokenizer.chat_template)
+    (tmp_path / "a.jsonl").write_text('{"question": "hi", "answer": "yes"}')
+    config = DataConfig(train=str(tmp_path / "a.jsonl"), chat_template_kwargs={key: True})
+    (row,) = preview_rows(config, TokenizerSource(str(tmp_path), "tiny"), count=1)
+    assert "".join(text for _, text, _ in row.tokens).startswith("Think.") == (key == "enable_thinking")
+    assert ("Did you mean enable_thinking?" in caplog.text) == (key == "enable_thinkng")

@@ -179,13 +179,10 @@ def test_plain_text_is_gone_on_with_as_it_stands(tokenizer: Any, tiny_model_dir:
         assert whole.startswith(f"{prompt}X"), "as training renders it, up to the answer"
 
 
-def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any) -> None:
     loaded = load_tokenizer(str(tiny_model_dir))
     loaded.chat_template = "{{ messages[0].content }}{{ ' world' if enable_thinking else ' yes' }}"
     encoder = PromptEncoder(loaded, "tiny", "auto", {"enable_thinking": True})
-    assert not caplog.messages
-    PromptEncoder(loaded, "tiny", "auto", {"enable_thinkng": True})
-    assert caplog.messages == ["the chat template of tiny has no variable enable_thinkng, so it is not used"]
     row = asked({"messages": [turn("user", "hello")], "chat_template_kwargs": {"enable_thinking": False}})
     messages = list(row.messages)
     assert loaded.decode(encoder.encode_conversation({"messages": messages})) == "hello world"

@@ -28,6 +28,7 @@ from raylm.runs.fingerprint import File, Model, fingerprint_content
 from raylm.serving.lora.checks import open_adapter_store
 from raylm.serving.plan import plan_server
 from raylm.utils.placement import Node
+from tests.fake_hub import FakeHub
 from tests.serving.lora.support import build_adapter
 
 COMMIT = "a" * 40
@@ -245,35 +246,16 @@ def test_other_content_has_another_fingerprint(
     assert get_fingerprint() != before
 
 
-@pytest.fixture
-def commits(monkeypatch: pytest.MonkeyPatch) -> list[str | None]:
-    """The hub reports the last item as the commit of every dataset. None: it does not respond."""
-    from huggingface_hub import DatasetInfo, HfApi
-
-    commits: list[str | None] = []
-
-    def dataset_info(_: HfApi, name: str, **__: Any) -> DatasetInfo:
-        if commits[-1] is None:
-            raise TimeoutError
-        return DatasetInfo(id=name, sha=commits[-1])
-
-    monkeypatch.setattr(HfApi, "dataset_info", dataset_info)
-    return commits
-
-
 @pytest.mark.parametrize(("first", "second"), [(COMMIT, None), (None, COMMIT)])
-def test_a_hub_that_does_not_respond_is_no_change(
-    commits: list[str | None], tmp_path: Path, first: str | None, second: str | None
-) -> None:
-    def open_results(commit: str | None, split: str = "train") -> ResultLog:
-        commits.append(commit)
-        file = SourceFile("hf://org/rows", options=ReadOptions(split=split))
+def test_an_unknown_version_is_no_change(tmp_path: Path, first: str | None, second: str | None) -> None:
+    def open_results(commit: str | None, start: int = 0) -> ResultLog:
+        file = SourceFile(f"hf://org/name/rows?revision={commit or ''}", options=ReadOptions(start))
         return ResultLog(str(tmp_path / "answers.jsonl"), fingerprint_inference(BaseConfig(), [], [file]))
 
     with open_results(first) as results:
         results.add_lines(0, [{"id": 0}], 2)
     with pytest.raises(RunDirError, match="rows has changed"):
-        open_results(second, split="test")
+        open_results(second, start=1)
     with open_results(second) as results:
         assert results.list_finished_ranges(0) == [(0, 1)]
         results.add_lines(1, [{"id": 1}], 2)
@@ -287,20 +269,17 @@ def test_a_hub_that_does_not_respond_is_no_change(
 
 
 def test_an_evaluation_identifies_a_hub_dataset_by_its_rows(
-    commits: list[str | None], tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    hub: FakeHub, tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    rows = [{"prompt": "a", "completion": "b"}]
-    monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: rows)
     monkeypatch.chdir(tmp_path)
 
-    def get_fingerprint(commit: str | None) -> Any:
-        commits.append(commit)
+    def get_fingerprint(text: bytes, readme: bytes) -> Any:
+        hub.commit({"test.txt": text, "README.md": readme})
         return fingerprint_results("evaluate", {"model": str(tiny_model_dir), "data": "hf://org/rows"}, monkeypatch)
 
-    before = get_fingerprint(COMMIT)
-    assert get_fingerprint(None) == get_fingerprint("b" * 40) == before
-    rows[0]["completion"] = "c"
-    assert get_fingerprint(None) != before
+    before = get_fingerprint(b"a", b"old")
+    assert get_fingerprint(b"a", b"new") == before
+    assert get_fingerprint(b"b", b"new") != before
 
 
 @pytest.mark.parametrize("name", ["tekken.json", "params.json", "pytorch_model.bin", "2_Dense/model.safetensors"])

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 import transformers
 
-from raylm.errors import ConfigError, DataError, ModelError
+from raylm.errors import ConfigError, ModelError
 from raylm.training.checks import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model
@@ -63,7 +63,9 @@ def test_a_token_without_a_row_in_the_embedding_is_refused_if_the_data_can_conta
 
 
 @pytest.mark.parametrize("named", [False, True])
-def test_an_unknown_variable_of_the_template_is_an_error(write_dataset: Any, tmp_path: Path, named: bool) -> None:
+def test_an_unknown_variable_of_the_template_gets_a_warning(
+    write_dataset: Any, tmp_path: Path, named: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     """The template uses its variable only in a macro, and can be one of several templates of the tokenizer."""
     base = build_tiny_model(tmp_path / "base")
     if named:
@@ -76,7 +78,8 @@ def test_an_unknown_variable_of_the_template_is_an_error(write_dataset: Any, tmp
         )
 
     check("data.chat_template_kwargs={enable_thinking: false}")
-    with pytest.raises(DataError, match=r"has no variable 'enable_thinkng'\. Did you mean enable_thinking\?"):
-        check("data.chat_template_kwargs={enable_thinkng: false}")
-    with pytest.raises(DataError, match=r"the template chatml has no variable 'enable_thinking'\. Remove it\."):
-        check("data.chat_template_kwargs={enable_thinking: false}", "data.template=chatml")
+    assert "no variable" not in caplog.text
+    check("data.chat_template_kwargs={enable-thinking: false}")  # not even a valid name in the exported template
+    assert caplog.text.count("no variable 'enable-thinking', so it's ignored. Did you mean enable_thinking?") == 1
+    check("data.chat_template_kwargs={enable_thinking: false}", "data.template=chatml")
+    assert "no variable 'enable_thinking', so it's ignored. Remove it." in caplog.text

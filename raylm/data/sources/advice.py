@@ -207,7 +207,7 @@ def _select_neutral_columns(columns: Columns) -> Columns:
 def _read_examples(dataset: SourceConfig) -> list[Mapping[str, Any]]:
     files: list[SourceFile] = []
     with suppress(DataError):  # the problem of the row is still reported
-        files = list_files([dataset])[:_MAX_FILES]
+        files = list_files([dataset], for_training=False)[:_MAX_FILES]
     texts = (raw.text for file in files for raw in islice(read_rows(file.path, file.options), _MAX_ROWS // len(files)))
     return _choose_examples(_load_rows(texts))
 

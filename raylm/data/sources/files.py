@@ -1,4 +1,4 @@
-"""Finds and opens dataset files: local files, objects in object storage, and files on the web.
+"""Finds and opens dataset files: local files, objects in object storage, and files on the web or the Hub.
 
 Compressed files (.gz, .zst, .bz2) are decompressed when they are read.
 """
@@ -6,7 +6,10 @@ Compressed files (.gz, .zst, .bz2) are decompressed when they are read.
 import glob
 import hashlib
 import io
+import os
 import re
+from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.data.schema import RowProblem
@@ -26,12 +29,37 @@ from raylm.utils.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.utils.hub_files import HUB_SCHEME, get_commit, list_hub_files, split_hub_url
 from raylm.utils.ray_jobs import is_in_job_folder
 
-HUB_SCHEME = "hf"
+README = "README.md"
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 _SAMPLE_BYTES = 65536
 _DECOMPRESSED_BUFFER_BYTES = 2**20
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """The files at a dataset's path.
+
+    where: the path, for messages.
+    paths: each file's absolute path or URL, by name. A folder's names are relative to it, and include its README.
+    """
+
+    where: str
+    paths: dict[str, str]
+    is_folder: bool = False
+
+    @property
+    def is_on_hub(self) -> bool:
+        """Whether the files belong to a Hugging Face Hub dataset."""
+        return get_scheme(self.where) == HUB_SCHEME
+
+    def locate(self, name: str) -> str:
+        """Returns a file's path or URL. Raises DataError if the folder's metadata names a file that isn't listed."""
+        if name not in self.paths:
+            raise DataError(self.where, f"{name} is missing or has an unsupported type.", "Download or convert it.")
+        return self.paths[name]
 
 
 def get_suffix(path: str) -> str:
@@ -40,70 +68,109 @@ def get_suffix(path: str) -> str:
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
-def expand_path(path: str, suffixes: tuple[str, ...], setting: str) -> list[str]:
+def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision: str | None = None) -> Listing:
     """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the
     suffixes), or the matches of a pattern.
 
+    revision: branch, tag or commit of a Hub dataset.
     Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
     """
     scheme = get_scheme(path)
     if scheme in WEB_SCHEMES:
-        return [path]
-    if scheme and scheme not in ARROW_SCHEMES:
+        return Listing(format_path(path), {path: path})
+    if scheme and scheme not in (HUB_SCHEME, *ARROW_SCHEMES):
         known = ", ".join(f"{name}://" for name in (HUB_SCHEME, *ARROW_SCHEMES, *WEB_SCHEMES))
         raise DataError(format_path(path), f"URLs with {scheme}:// are not supported.", f"Supported: {known}.")
     try:
         with as_os_error():
-            if scheme:
-                files = _expand_remote(path, suffixes)
+            if scheme == HUB_SCHEME:
+                listing = _expand_hub(path, suffixes, revision)
+            elif scheme:
+                listing = _expand_remote(path, suffixes)
             else:
-                files = _expand_local(path, suffixes)
+                listing = _expand_local(path, suffixes)
     except (OSError, ValueError) as error:  # ValueError: a pattern such as a**.json
         raise DataError(
             format_path(path), f"cannot be listed: {describe_io_error(error)}.", "Check the URL and credentials."
         ) from None
-    if not files:
+    if listing.paths.keys() <= {README}:
         kinds = f"dataset files ({', '.join(suffixes)})"
-        if scheme:
+        if scheme == HUB_SCHEME:
+            problem = f"has no {kinds}"
+        elif scheme:
             problem = f"there is no such object, and no folder with {kinds}"
         elif Path(path).expanduser().is_dir():
             problem = f"the folder contains no {kinds}"
         else:
             problem = "there is no such file or folder"
         raise DataError(format_path(path), f"{problem}.", f"Check {setting}.")
-    return files
+    return listing
 
 
-def _expand_local(path: str, suffixes: tuple[str, ...]) -> list[str]:
-    local = Path(path).expanduser()
-    if local.is_dir():
-        files = sorted(file for file in local.rglob("*") if _is_dataset_file(str(file.relative_to(local)), suffixes))
-    elif local.exists():
-        files = [local]
-    else:
-        files = [Path(name) for name in sorted(glob.glob(str(local), recursive=True))]
-    return [str(file.resolve()) for file in files if file.is_file()]
-
-
-def _expand_remote(path: str, suffixes: tuple[str, ...]) -> list[str]:
+def match_names(pattern: str, names: Iterable[str]) -> list[str]:
+    """Returns the names that match a glob pattern. Raises ValueError for an invalid pattern."""
     from fsspec.utils import glob_translate
+
+    return list(filter(re.compile(glob_translate(pattern)).match, names))
+
+
+def _expand_local(path: str, suffixes: tuple[str, ...]) -> Listing:
+    local = Path(path).expanduser().absolute()
+    if local.is_dir():
+        names = [str(file.relative_to(local)) for file in sorted(local.rglob("*"))]
+        files = {name: local / name for name in names if _is_dataset_file(name, suffixes)}
+    elif local.exists():
+        files = {str(local): local}
+    else:
+        files = {name: Path(name) for name in sorted(glob.glob(os.path.expanduser(path), recursive=True))}
+    paths = {name: _resolve_links(file) for name, file in files.items() if file.is_file()}
+    return Listing(format_path(path), paths, local.is_dir())
+
+
+def _resolve_links(file: Path) -> str:
+    """Returns a file's real path, unless that loses its extension: `hf download` links to blobs that have none."""
+    target = file.resolve()
+    return str(target if target.suffix else file.parent.resolve() / file.name)
+
+
+def _expand_hub(path: str, suffixes: tuple[str, ...], revision: str | None) -> Listing:
+    location = path.partition("://")[2]
+    if os.path.isabs(location):  # like `load_dataset`, accept a local folder in place of a repository
+        return _expand_local(location, suffixes)
+    repository, inner = split_hub_url(path)
+    try:
+        urls = list_hub_files(repository, revision or get_commit(path))
+    except ConnectionError as error:
+        download = f"hf download {repository} --repo-type dataset --local-dir FOLDER"
+        remedy = f"Check the name and `revision`. To work offline, use the folder from `{download}`."
+        raise DataError(format_path(path), f"cannot be listed: {error}.", remedy) from None
+    prefix = f"{inner}/" if inner else ""
+    if names := [name.removeprefix(prefix) for name in urls if name.startswith(prefix)]:
+        paths = {name: urls[prefix + name] for name in names if _is_dataset_file(name, suffixes)}
+        return Listing(format_path(path), paths, is_folder=True)
+    return Listing(format_path(path), {name: urls[name] for name in match_names(inner, urls)})
+
+
+def _expand_remote(path: str, suffixes: tuple[str, ...]) -> Listing:
     from pyarrow import fs
 
     filesystem, inner_path = resolve_filesystem(path)
     if filesystem.get_file_info(inner_path).type == fs.FileType.File:
-        return [path]
+        return Listing(format_path(path), {path: path})
     folder = re.split(r"[^/]*[*\[]", inner_path, maxsplit=1)[0].rstrip("/")  # the part before the first wildcard
     entries = filesystem.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
     names = sorted(entry.path for entry in entries if entry.type == fs.FileType.File)
     if folder == inner_path:
         names = [name for name in names if _is_dataset_file(name[len(folder) + 1 :], suffixes)]
     else:
-        matches = re.compile(glob_translate(inner_path)).match
-        names = [name for name in names if matches(name) and "/." not in name[len(folder) :]]
-    return [with_key(path, name.partition("/")[2]) for name in names]
+        names = [name for name in match_names(inner_path, names) if "/." not in name[len(folder) :]]
+    paths = {name[len(folder) + 1 :]: with_key(path, name.partition("/")[2]) for name in names}
+    return Listing(format_path(path), paths, is_folder=folder == inner_path)
 
 
 def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
+    if relative == README:
+        return True
     return get_suffix(relative) in suffixes and not any(part.startswith((".", "_")) for part in Path(relative).parts)
 
 
@@ -127,8 +194,6 @@ def open_bytes(path: str) -> io.BufferedReader:
 
 def check_readable(path: str) -> None:
     """Raises DataError if a file cannot be opened."""
-    if get_scheme(path) == HUB_SCHEME:
-        return
     try:
         open_object(path).close()
     except OSError as error:

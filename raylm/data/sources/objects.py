@@ -147,6 +147,10 @@ class _ObjectFinder:
         if isinstance(value, Mapping):  # a DatasetDict
             remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
             raise ConfigError(data_object.where, f"has the splits {', '.join(map(str, value))}.", remedy)
+        for name in ("config", "split", "revision"):
+            if section.get(name) is not None:
+                remedy = "Remove it, and select the rows in Python."
+                raise ConfigError(data_object.where, f"`{name}` has no effect on a Python object.", remedy)
         self.objects[data_object.placeholder] = data_object
         section["path"] = data_object.placeholder
         if source_class is EvalSourceConfig and not section.get("name"):

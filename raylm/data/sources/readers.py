@@ -12,6 +12,7 @@ import itertools
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -20,9 +21,9 @@ from pydantic import JsonValue
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.files import get_suffix, open_bytes
-from raylm.errors import first_line, suggest_name
+from raylm.errors import DataError, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
+from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, open_random_access
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -64,24 +65,21 @@ class RawRow:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Options of a hub dataset."""
+    """Which rows of a file to read: indices from `start` up to, but excluding, `stop`."""
 
-    config: str | None = None
-    split: str = "train"
-    revision: str | None = None
-    streaming: bool = True
+    start: int = 0
+    stop: int | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
     """Yields the rows of a dataset file in order, including those with problems."""
+    options = options or ReadOptions()
     try:
         with as_os_error():
-            if get_scheme(path) == "hf":
-                yield from _read_hub(path, options or ReadOptions())
-            elif reader := READERS.get(get_suffix(path)):
-                yield from reader(path)
-            else:
+            reader = READERS.get(get_suffix(path))
+            if reader is None:
                 raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Rename or convert it.")
+            yield from itertools.islice(reader(path), options.start, options.stop)
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
@@ -90,6 +88,21 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
+
+
+def count_rows(path: str) -> int:
+    """Returns the number of rows in a file. Reads all of it, unless it's Parquet. Raises DataError."""
+    if get_suffix(path) == ".parquet":
+        import pyarrow.parquet as pq
+
+        with suppress(OSError), as_os_error(), open_random_access(path) as stream:  # `read_rows` explains a failure
+            return int(pq.read_metadata(stream).num_rows)
+    num_rows = 0
+    for row in read_rows(path):
+        if row.index < 0:
+            raise DataError(format_path(path), row.problem)
+        num_rows += 1
+    return num_rows
 
 
 def format_position(path: str, index: int, line: int) -> str:
@@ -321,25 +334,6 @@ def drop_nulls(value: JsonValue) -> JsonValue:
     if isinstance(value, list):
         return [drop_nulls(inner) for inner in value]
     return value
-
-
-def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    """Yields the rows of a hub dataset, `hf://org/name`, or of a local folder with the same layout, using
-    `datasets`."""
-    import datasets
-
-    try:
-        dataset = datasets.load_dataset(
-            path.removeprefix("hf://"),
-            options.config,
-            split=options.split,
-            revision=options.revision,
-            streaming=options.streaming and "[" not in options.split,
-        )
-        for index, row in enumerate(dataset):
-            yield _to_raw_row(row, index)
-    except (FileNotFoundError, ConnectionError, ValueError, datasets.exceptions.DatasetsError) as error:
-        raise RowProblem(f"cannot be loaded: {first_line(error)}") from None
 
 
 READERS: dict[str, Callable[[str], Iterator[RawRow]]] = {

@@ -1,26 +1,23 @@
 """Lists the files of the configured datasets, and how each is read."""
 
-import json
 import logging
-import os
-import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
-from itertools import islice
-from pathlib import Path
+from itertools import islice, pairwise
 from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.data.formats.parse import check_format
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, get_mapped_columns
 from raylm.data.schema import parse_if_json
-from raylm.data.sources.files import HUB_SCHEME, check_readable, expand_path, fingerprint_file
-from raylm.data.sources.readers import READERS, ReadOptions, read_rows
+from raylm.data.sources.files import check_readable, fingerprint_file
+from raylm.data.sources.readers import ReadOptions, read_rows
+from raylm.data.sources.selection import select_files
 from raylm.errors import DataError, suggest_name
 from raylm.utils.filesystem import format_path, get_scheme
-from raylm.utils.urls import HUB_TIMEOUT_S
+from raylm.utils.hub_files import HUB_SCHEME
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +27,6 @@ NUM_FIRST_ROWS = 200
 """Number of rows of a file whose columns are checked before all rows are read."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
-_COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,31 +57,25 @@ class SourceFile:
         return settings
 
 
-def list_files(sources: Sequence[SourceConfig], setting: str = "data.train and data.eval") -> list[SourceFile]:
+def list_files(
+    sources: Sequence[SourceConfig], setting: str = "data.train and data.eval", *, for_training: bool = True
+) -> list[SourceFile]:
     """Returns the files of all datasets, in order. setting: name of the setting, for messages.
 
-    Raises DataError for files that are missing, unreadable or listed twice, and for a column in a list of `columns`
-    that no row has.
+    for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
+
+    Raises DataError for files that are missing, unreadable or listed twice, for a setting that would have no effect,
+    and for a column in a list of `columns` that no row has.
     """
     files: list[SourceFile] = []
     for number, source in enumerate(sources):
         check_format(source.format, format_path(source.path))
-        options = ReadOptions(source.config, source.split, source.revision, source.streaming)
-        for path in _list_paths(source.path, setting):
-            file = SourceFile(path, number, source.format, source.columns, source.weight, options, source)
-            files.append(file)
-    seen: set[tuple[str, ReadOptions | None]] = set()
-    for file in files:
-        hub_options = file.options if get_scheme(file.path) == HUB_SCHEME else None  # two splits are different files
-        key = (file.path, hub_options)
-        if key in seen:
-            raise DataError(
-                format_path(file.path),
-                "is listed twice.",
-                "List each file once. To repeat its rows, set a weight above 1.",
-            )
-        seen.add(key)
-        check_readable(file.path)
+        parts = select_files(source, setting, for_training=for_training).parts
+        for position, (path, options) in enumerate(parts):
+            if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
+                check_readable(path)
+            files.append(SourceFile(path, number, source.format, source.columns, source.weight, options, source))
+    _check_no_overlap(files)
     for number, source in enumerate(sources):
         _check_listed_columns(source, [file for file in files if file.source == number])
     return files
@@ -102,7 +92,7 @@ def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
 
 def name_files(files: Sequence[SourceFile]) -> list[str]:
     """Returns a different name for each file: its path without secrets, and a number if the path occurs again, as for
-    two splits of a hub dataset."""
+    two slices of a split."""
     counts = Counter[str]()
     names = []
     for path in (format_path(file.path) for file in files):
@@ -113,26 +103,15 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
 
 def fingerprint_rows(file: SourceFile) -> str:
     """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
-    if get_scheme(file.path) == HUB_SCHEME:
-        return _find_hub_commit(file)
     return fingerprint_file(file.path)
 
 
-def _find_hub_commit(file: SourceFile) -> str:
-    """Returns the commit of a hub dataset, because branches and tags move. Empty if the hub does not respond."""
-    from huggingface_hub import HfApi
-
-    repository = file.path.removeprefix(f"{HUB_SCHEME}://")
-    revision = file.options.revision
-    if os.path.isdir(repository):
-        return ""
-    if revision and _COMMIT.fullmatch(revision):
-        return revision
-    try:
-        return HfApi().dataset_info(repository, revision=revision, timeout=HUB_TIMEOUT_S).sha or ""
-    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
-        logger.debug("%s: the commit is unknown: %s", file.path, error)
-        return ""
+def _check_no_overlap(files: Sequence[SourceFile]) -> None:
+    for first, second in pairwise(sorted(files, key=lambda file: (file.path, file.options.start))):
+        stop = first.options.stop
+        if first.path == second.path and (stop is None or second.options.start < stop):
+            remedy = "List each file once, or use slices that don't overlap. To repeat rows, set a weight above 1."
+            raise DataError(format_path(first.path), "is listed twice.", remedy)
 
 
 def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> None:
@@ -156,23 +135,3 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
         problem = f"no row has the column {name!r}, which is set in columns."
         raise DataError(format_path(source.path), problem, suggest_name(name, sorted(present)))
     logger.warning("%s: the first %d rows have no column %r", format_path(source.path), _MAX_SEARCHED_ROWS, name)
-
-
-def _list_paths(path: str, setting: str) -> list[str]:
-    if get_scheme(path) == HUB_SCHEME:
-        return [path]
-    saved = Path(path).expanduser()
-    if (saved / "state.json").is_file():  # written by datasets.save_to_disk
-        return _list_saved_dataset(saved)
-    paths = expand_path(path, tuple(READERS), setting)
-    if (saved / "dataset_dict.json").is_file():
-        raise DataError(path, "contains several splits.", "Set the path to the folder of one of them.")
-    return paths
-
-
-def _list_saved_dataset(folder: Path) -> list[str]:
-    try:
-        names = [entry["filename"] for entry in json.loads((folder / "state.json").read_text())["_data_files"]]
-    except (OSError, ValueError, KeyError, TypeError):
-        raise DataError(str(folder), "has a state.json that datasets.save_to_disk did not write.") from None
-    return [str((folder / name).resolve()) for name in names]

@@ -48,7 +48,7 @@ class FileRow:
 
 def iterate_rows(sources: Sequence[SourceConfig], role_map: Mapping[str, str]) -> Iterator[FileRow]:
     """Yields all rows in order, including those with problems. Raises DataError if a file is missing."""
-    files = list_files(sources)
+    files = list_files(sources, for_training=False)
     for file in files:
         yield from _iterate_file(file, role_map)
 

@@ -14,7 +14,7 @@ from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.presets import PRESETS, Preset, read_template
 from raylm.data.templates.reasoning import ReasoningMarkers
 from raylm.data.templates.special_tokens import list_control_tokens
-from raylm.errors import ModelError
+from raylm.errors import ModelError, suggest_name
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -52,6 +52,8 @@ def load_chat_template(
 
     Raises ConfigError and DataError if the template is invalid or unknown, ModelError if it does not fit the tokenizer.
     """
+    unknown = _find_unknown_variables(setting, tokenizer, name, options)  # `enable-thinking` would break an export
+    options = {key: value for key, value in options.items() if key not in unknown}
     if setting == AUTO:
         if not tokenizer.chat_template:
             raise ModelError(
@@ -69,6 +71,25 @@ def load_chat_template(
             "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
         )
     return ChatTemplate(tokenizer, f"the template {setting}", preset.to_jinja(), options)
+
+
+def warn_about_unknown_variables(
+    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, options: Mapping[str, Any]
+) -> None:
+    """Warns about each key of `chat_template_kwargs` that the template lacks. Arguments: see `load_chat_template`."""
+    for key, advice in _find_unknown_variables(setting, tokenizer, name, options).items():
+        logger.warning("chat_template_kwargs: the chat template has no variable %r, so it's ignored. %s", key, advice)
+
+
+def _find_unknown_variables(
+    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, options: Mapping[str, Any]
+) -> dict[str, str]:
+    """Returns advice for each option that isn't a variable of the template. Presets have no variables."""
+    keys = [key for key in options if key != "strftime_now"]
+    known: list[str] = []
+    if keys and setting == AUTO and tokenizer.chat_template:
+        known = sorted(ChatTemplate(tokenizer, f"the chat template of {name}", None).variables)
+    return {key: suggest_name(key, known) if known else "Remove it." for key in keys if key not in known}
 
 
 def find_reasoning_markers(

@@ -4,7 +4,6 @@ Servers, and the chat functions of engines, turn the names of control tokens in 
 use token ids as they are, so user text stays text.
 """
 
-import logging
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -18,8 +17,6 @@ from raylm.data.tokenization.row_renderer import detect_added_bos
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-logger = logging.getLogger(__name__)
 
 
 class PromptEncoder:
@@ -45,8 +42,6 @@ class PromptEncoder:
         self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
         """Control tokens that end an assistant turn with this template. Engines know only the model's own end
         tokens."""
-        if self._template and (unknown := options.keys() - self._template.variables - {"strftime_now"}):
-            logger.warning("%s has no variable %s, so it is not used", self._template.name, " or ".join(unknown))
         self._encoder = Encoder(tokenizer)
         self._escaper = ControlTokenEscaper(list_control_tokens(tokenizer))
 

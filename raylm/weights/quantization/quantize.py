@@ -23,6 +23,7 @@ from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
+from raylm.data.sources.selection import select_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.evaluation.folder_loss import FolderLoss, measure_loss
@@ -244,7 +245,10 @@ def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | 
     """Measures the original model on the first evaluation dataset of its run, or else on `data`."""
     if data_config is None or not (data_config.eval or data):
         return _Baseline("there is no evaluation data. Add data=FILE.")
-    dataset = data_config.eval[0] if data_config.eval else EvalSourceConfig(path=data)
+    if data_config.eval:
+        dataset = data_config.eval[0]
+    else:
+        dataset = EvalSourceConfig(path=data, split=select_files(SourceConfig(path=data), "data=").split)
     config = EvaluateConfig(
         model=str(folder),
         data=[dataset],

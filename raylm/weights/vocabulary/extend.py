@@ -50,7 +50,7 @@ class VocabularyResult(ReadableResult):
 def check_extension(config: VocabularyConfig) -> int:
     """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
     check_output_folder(Path(config.output).expanduser())
-    list_files(config.corpus, "the setting corpus")
+    list_files(config.corpus, "the setting corpus", for_training=False)
     check_conversion(config.base_model_config)
     return read_vocab_size(config.base_model_config)
 

@@ -157,19 +157,3 @@ def test_a_file_that_cannot_be_read_is_an_error(tmp_path: Path, name: str, conte
     for _ in range(2):
         with pytest.raises(DataError, match=f"{name}: {problem}"):
             source.list_pieces()
-
-
-def test_a_hub_dataset_is_cached_by_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from huggingface_hub import DatasetInfo, HfApi
-
-    def compute_key(**options: str) -> str:
-        return make_piece_source(tmp_path, {"path": "hf://a/b", **options})._compute_key((0,))
-
-    assert compute_key() == compute_key(revision="main") == "", "tests do not reach the hub"
-    assert compute_key(revision="a" * 40) != compute_key(revision="a" * 40, split="test")
-    commits = ["a" * 40]
-    monkeypatch.setattr(HfApi, "dataset_info", lambda _, name, **__: DatasetInfo(id=name, sha=commits[-1]))
-    before = compute_key(revision="main")
-    assert compute_key(revision="main") == before != ""
-    commits.append("b" * 40)
-    assert compute_key(revision="main") != before

@@ -178,24 +178,6 @@ def test_not_utf8(tmp_path: Path) -> None:
     assert [row.line for row in rows if row.text is None] == [2]
 
 
-def test_a_local_folder_in_the_layout_of_the_hub(tmp_path: Path) -> None:
-    (tmp_path / "train.jsonl").write_text(json.dumps({"text": "a"}) + "\n" + json.dumps({"text": "b"}) + "\n")
-    assert _values(list(read_rows(f"hf://{tmp_path}"))) == [{"text": "a"}, {"text": "b"}]
-    (row,) = read_rows(f"hf://{tmp_path}", readers.ReadOptions(split="absent"))
-    assert row.problem.startswith("cannot be loaded")
-
-
-@pytest.mark.parametrize(
-    ("split", "expected"), [("train[:50%]", "a"), ("train[1:]+test", "bcd"), ("train+test", "abcd")]
-)
-def test_parts_and_sums_of_splits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, split: str, expected: str) -> None:
-    monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "cache")
-    for name, texts in (("train", "ab"), ("test", "cd")):
-        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    rows = _values(list(read_rows(f"hf://{tmp_path}", readers.ReadOptions(split=split))))
-    assert "".join(row["text"] for row in rows) == expected
-
-
 def test_places() -> None:
     assert format_position("a.jsonl.gz", 2, 7) == "a.jsonl.gz: line 7"
     assert format_position("a.json", 2, 7) == "a.json: instance 2 (line 7)"

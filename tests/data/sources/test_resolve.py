@@ -5,7 +5,7 @@ import pytest
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
-from raylm.data.sources.resolve import list_files, name_files
+from raylm.data.sources.resolve import list_files
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import DataError
 
@@ -47,16 +47,6 @@ def test_missing_empty_unknown_and_doubled_paths(tmp_path: Path) -> None:
         list_files([SourceConfig(path=str(file), format="alpca")])
 
 
-def test_a_dataset_saved_to_disk(tmp_path: Path) -> None:
-    import datasets
-
-    datasets.Dataset.from_list([ROW, ROW]).save_to_disk(tmp_path / "saved")
-    assert _files(tmp_path / "saved") == ["data-00000-of-00001.arrow"]
-    datasets.DatasetDict({"train": datasets.Dataset.from_list([ROW])}).save_to_disk(tmp_path / "dict")
-    with pytest.raises(DataError, match="contains several splits"):
-        _files(tmp_path / "dict")
-
-
 def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     (tmp_path / "good.json").write_text(TEXT)
     (tmp_path / "other.json").write_text(json.dumps({"name": "x", "questions": ["a"]}))
@@ -75,8 +65,3 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     check("good.json", "other.json", on_bad_row="quarantine")
     with pytest.raises(DataError, match=r"good.json: instance 0 .*: conversations or texts cannot be used with"):
         check("good.json", objective="dpo")
-
-
-def test_two_splits_of_a_hub_dataset_have_different_names() -> None:
-    files = list_files([SourceConfig(path="hf://org/rows", split=split) for split in ("train", "test")])
-    assert name_files(files) == ["hf://org/rows", "hf://org/rows#2"]

@@ -1,0 +1,118 @@
+"""Turns a dataset's `path`, `config`, `split` and `revision` into row ranges of files.
+
+Each of these settings either takes effect or is refused. After this step, nothing knows about splits.
+"""
+
+import logging
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+
+from raylm.config.data import EvalSourceConfig, SourceConfig
+from raylm.data.sources.files import Listing, expand_path, fingerprint_file
+from raylm.data.sources.readers import READERS, ReadOptions, count_rows
+from raylm.data.sources.splits import SAVED_STATE, Layout, read_layout
+from raylm.errors import DataError, first_line
+from raylm.utils.formatting import join_names
+
+logger = logging.getLogger(__name__)
+
+FilePart = tuple[str, ReadOptions]
+"""A file's path, and which of its rows to read."""
+_TRAIN = "train"
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The rows of a dataset. split: the split that was set or chosen by default; None if everything is read."""
+
+    parts: list[FilePart]
+    split: str | None = None
+
+
+def select_files(source: SourceConfig, setting: str, *, for_training: bool = True) -> Selection:
+    """Returns the parts of files that make up a dataset. Arguments and errors: see `list_files`."""
+    listing = expand_path(source.path, tuple(READERS), setting, revision=source.revision)
+    if source.revision and not listing.is_on_hub:
+        raise DataError(listing.where, "is not a Hub dataset, so it has no revisions.", "Remove `revision`.")
+    if not listing.is_folder or SAVED_STATE in listing.paths:
+        for name in source.model_dump(include={"config", "split"}, exclude_none=True):
+            remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set data.max_rows."
+            raise DataError(listing.where, f"has no {name}s.", remedy)
+    layout = read_layout(listing, source.config) if listing.is_folder else Layout({}, list(listing.paths))
+    if not layout.splits and not source.split:
+        selection = Selection([(listing.locate(name), ReadOptions()) for name in layout.others])
+    else:
+        split = source.split or _choose_split(source, listing, layout, for_training=for_training)
+        splits = layout.splits or {_TRAIN: list(layout.others)}
+        terms = list(splits) if split == "all" and split not in splits else split.split("+")
+        selection = Selection([part for term in terms for part in _select_term(term.strip(), listing, splits)], split)
+    if not selection.parts:
+        problem = f"split={selection.split} has no rows." if selection.split else "has no data files."
+        raise DataError(listing.where, problem, f"Check {setting}.")
+    if layout.splits and layout.others:
+        _warn_once(f"{listing.where}: skipping files outside its splits: {join_names(layout.others)}.")
+    return selection
+
+
+def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_training: bool) -> str:
+    """Returns the default split. Never picks training rows for an evaluation, or test rows for training."""
+    is_evaluation = isinstance(source, EvalSourceConfig)
+    if _TRAIN in layout.splits and not is_evaluation:
+        return _TRAIN
+    last = list(layout.splits)[-1]
+    is_test_folder = list(layout.splits) in (["test"], ["validation"]) and not layout.others
+    if is_test_folder and (is_evaluation or not for_training):
+        return last
+    problem = "evaluation needs an explicit `split`" if is_evaluation else "has no train split"
+    example = last if is_evaluation else next((name for name in layout.splits if _TRAIN in name), last)
+    remedy = f"Choose one, as in {{path: {folder.where}, split: {example}}}, or set the path to a file or a pattern."
+    raise DataError(folder.where, f"{problem}. Its splits: {', '.join(layout.splits)}.", remedy)
+
+
+def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> list[FilePart]:
+    """Returns the rows of one term of a split expression, such as `test` or `train[:10%]`."""
+    name, _, bounds = term.partition("[")
+    if name not in splits:
+        raise DataError(folder.where, f"has no split {name!r}.", f"Set `split` to one of: {', '.join(splits)}.")
+    paths = [folder.locate(file) for file in splits[name]]
+    if not paths:
+        problem = f"the split {name} has no files of a supported type ({', '.join(READERS)})."
+        raise DataError(folder.where, problem, "Download or convert its files.")
+    if term == name:
+        return [(path, ReadOptions()) for path in paths]
+    from datasets import ReadInstruction
+
+    try:
+        instruction = ReadInstruction.from_spec(term)
+        needs_total = "%" in bounds or "-" in bounds  # train[:1000] shouldn't open every file
+        total = sum(_count_rows(path, fingerprint_file(path)) for path in paths) if needs_total else sys.maxsize
+        (rows,) = instruction.to_absolute({name: total})
+    except ValueError as error:
+        problem = f"split={term} is invalid: {first_line(error).rstrip('.')}."
+        raise DataError(folder.where, problem, f"Write a slice as {name}[:1000] or {name}[10%:20%].") from None
+    return list(_slice_files(paths, rows.from_, rows.to))
+
+
+def _slice_files(paths: Sequence[str], start: int, stop: int) -> Iterator[FilePart]:
+    """Yields the parts of consecutive files that hold the rows from `start` up to `stop`."""
+    for path in paths:
+        if stop <= start:
+            return
+        num_rows = _count_rows(path, fingerprint_file(path))
+        if start < num_rows:
+            yield path, ReadOptions(start, stop if stop < num_rows else None)
+        start = max(0, start - num_rows)
+        stop -= num_rows
+
+
+# One command lists its datasets several times.
+@cache
+def _count_rows(path: str, version: str) -> int:
+    return count_rows(path)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    logger.warning("%s To read them, add them as a file or a pattern.", message)

@@ -1,0 +1,91 @@
+"""A local Hugging Face Hub with one private dataset, org/rows. Like the real one, it redirects downloads to a CDN."""
+
+import json
+import re
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler
+from urllib.parse import unquote
+
+import pytest
+
+from tests.http_server import serve_http
+
+TOKEN = "hf_secret_token"
+
+
+@dataclass
+class FakeHub:
+    commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
+    sent_bytes: int = 0
+    is_cdn_down: bool = False
+
+    def commit(self, files: dict[str, bytes]) -> str:
+        """Replaces the files on the main branch, and returns the new commit."""
+        sha = secrets.token_hex(20)
+        self.commits[sha] = files
+        return sha
+
+
+class _Handler(BaseHTTPRequestHandler):
+    hub: FakeHub
+
+    def do_GET(self) -> None:
+        path = unquote(self.path.partition("?")[0])
+        commits = self.hub.commits
+        if match := re.fullmatch(r"/cdn/.*?/resolve/(\w+)/(.+)", path):
+            self._send_range(commits[match[1]][match[2]])
+        elif self.headers["Authorization"] != f"Bearer {TOKEN}":
+            self._send(401)
+        elif match := re.fullmatch(r"/api/datasets/org/rows(?:/revision/(\w+))?", path):
+            sha = match[1] or list(commits)[-1]
+            self._send(200 if sha in commits else 404, json.dumps({"id": "org/rows", "sha": sha}).encode())
+        elif match := re.fullmatch(r"/api/datasets/org/rows/tree/(\w+)", path):
+            entries = [{"type": "file", "path": name, "size": 1, "oid": ""} for name in commits[match[1]]]
+            self._send(200, json.dumps(entries).encode())
+        elif match := re.fullmatch(r"/datasets/org/rows/resolve/(\w+)/(.+)", path):
+            cdn = self.headers["Host"].replace("127.0.0.1", "http://localhost")
+            size = str(len(commits[match[1]][match[2]]))
+            self._send(302, headers={"Location": f"{cdn}/cdn{self.path}?signature=secret", "X-Linked-Size": size})
+        else:
+            self._send(404)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+    def _send_range(self, content: bytes) -> None:
+        if self.hub.is_cdn_down or "Authorization" in self.headers:  # the token must not follow the redirect
+            self._send(410)
+            return
+        first, last = map(int, re.findall(r"\d+", self.headers["Range"]))
+        self.hub.sent_bytes += last + 1 - first
+        self._send(206, content[first : last + 1])
+
+    def _send(self, status: int, body: bytes = b"", headers: dict[str, str] | None = None) -> None:
+        self.send_response(status)
+        for name, value in {"Content-Length": str(len(body)), **(headers or {})}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@contextmanager
+def serve_hub() -> Iterator[FakeHub]:
+    """Starts the Hub, and points this process at it."""
+    from huggingface_hub import constants
+
+    class Handler(_Handler):
+        hub = FakeHub()
+
+    with serve_http(Handler) as url, pytest.MonkeyPatch.context() as patch:
+        template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
+        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        patch.setattr(constants, "ENDPOINT", url)
+        patch.setattr(constants, "HF_HUB_OFFLINE", False)
+        patch.setenv("HF_TOKEN", TOKEN)
+        yield Handler.hub
