@@ -11,12 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from io import SEEK_CUR, SEEK_END, SEEK_SET, RawIOBase
-from typing import TYPE_CHECKING
+from typing import Any
 
 from raylm.utils.urls import HUB_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 HUB_SCHEME = "hf"
 _REVISION = "?revision="
@@ -71,8 +68,9 @@ class HubFile(RawIOBase):
     def readall(self) -> bytes:
         return self.read(max(0, self._size - self._position)) or b""  # the default would request 8 KiB at a time
 
-    def readinto(self, buffer: "WriteableBuffer") -> int:
-        from huggingface_hub import constants, utils
+    def readinto(self, buffer: Any) -> int:
+        from huggingface_hub import constants
+        from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
 
         target = memoryview(buffer)
         num_bytes = min(len(target), self._size - self._position)
@@ -80,8 +78,8 @@ class HubFile(RawIOBase):
             return 0
         byte_range = f"bytes={self._position}-{self._position + num_bytes - 1}"
         with _as_connection_error():
-            headers = {**utils.build_hf_headers(), "Range": byte_range, "Accept-Encoding": "identity"}
-            response = utils.http_backoff("GET", self._url, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
+            headers = {**build_hf_headers(), "Range": byte_range, "Accept-Encoding": "identity"}
+            response = http_backoff("GET", self._url, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
             response.raise_for_status()
         if len(response.content) != num_bytes:
             raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
