@@ -50,7 +50,7 @@ def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> 
     tokenizer = source.load()
     warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
     row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
-    for raw in read_files(range(len(files)), files, config, seed=0):
+    for raw in read_files(range(len(files)), files, config):
         for row in row_tokenizer.tokenize(raw.slice(0, count)).to_pylist():
             where = format_position(files[row["file"]].path, row["index"], row["line"])
             first_length = row["first"]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from raylm.data.sources.index import PieceSource
@@ -15,13 +16,14 @@ from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import make_piece_source, make_texts, write_rows
+from tests.fake_hub import FakeHub
 
 Row = tuple[int, int, int, str | None, str]
 """File, index, line, text and format."""
 
 
 def _read(source: PieceSource, pieces: Sequence[DataPiece]) -> list[Row]:
-    tables = map(parse_piece, pieces, source.read_contents(pieces))
+    tables = [parse_piece(*read) for read in source.read_pieces(pieces)]
     rows = [row for table in tables for row in table.to_pylist()]
     return [(row["file"], row["index"], row["line"], row["text"], row["format"]) for row in rows]
 
@@ -37,9 +39,12 @@ def test_every_file_type_has_the_rows_of_the_plain_reader(tmp_path: Path, name: 
     rows = _read_plainly(make_piece_source(tmp_path, tmp_path / name))
     cases: list[tuple[dict[str, Any], list[Row]]] = [({}, rows), ({"max_rows": 17}, rows[:17])]
     for seed in (0, 1):
-        draw = random.Random(f"{seed} 0").random
+        draw = np.random.default_rng([seed, 0]).random
         sample = [row for row in rows if draw() < 0.5]
-        cases += [({"sample": 0.5, "seed": seed}, sample), ({"sample": 0.5, "seed": seed, "max_rows": 3}, sample[:3])]
+        cases += [
+            ({"sample": 0.5, "split_seed": seed}, sample),
+            ({"sample": 0.5, "split_seed": seed, "max_rows": 3}, sample[:3]),
+        ]
     for options, expected in cases:
         source = make_piece_source(tmp_path, tmp_path / name, **options)
         pieces = source.list_pieces()
@@ -127,7 +132,7 @@ def test_a_lost_copy_of_changed_rows_is_named_by_its_lines(tmp_path: Path) -> No
     assert _read(source, pieces) == rows, "the run continues with its copies"
     shutil.rmtree(source.scratch)
     with pytest.raises(DataError, match=r"a\.jsonl\.gz:12-22: has changed since the run started"):
-        source.read_contents(pieces)
+        _read(source, pieces)
 
 
 def test_copies_go_to_the_scratch_folder_if_the_cache_cannot_be_written(tmp_path: Path) -> None:
@@ -157,3 +162,23 @@ def test_a_file_that_cannot_be_read_is_an_error(tmp_path: Path, name: str, conte
     for _ in range(2):
         with pytest.raises(DataError, match=f"{name}: {problem}"):
             source.list_pieces()
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "a.csv"])
+def test_pieces_have_only_the_rows_of_a_slice(hub: FakeHub, tmp_path: Path, name: str) -> None:
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "rows" / name).write_bytes(FORMATS[name][0])
+    hub.commit({name: FORMATS[name][0]})
+    for path in (str(tmp_path / "rows"), "hf://org/rows"):
+        for split, rows in (("train[3:17]", slice(3, 17)), ("train[50%:]", slice(10, 20))):
+            source = make_piece_source(tmp_path, {"path": path, "split": split})
+            pieces = source.list_pieces()
+            assert _read(source, pieces) == _read_plainly(source)[rows]
+            assert any(piece.is_copy for piece in pieces) == (name != "a.parquet")
+
+
+def test_a_new_commit_on_the_hub_is_not_read_from_the_cache(hub: FakeHub, tmp_path: Path) -> None:
+    for text in ('{"text": "old"}', '{"text": "new"}'):
+        hub.commit({"train.jsonl": text.encode()})
+        source = make_piece_source(tmp_path, "hf://org/rows")
+        assert _read(source, source.list_pieces()) == [(0, 0, 1, text, "")]
