@@ -11,17 +11,17 @@ from typing import Any, NamedTuple
 from raylm.data.formats.parse import ParsedRow
 
 
-class RowHashes(NamedTuple):
+class SplitHashes(NamedTuple):
     """64-bit hashes of a row's prompt, and of the whole row. Plain text and token ids are all prompt."""
 
     prompt: int = 0
     whole: int = 0
 
 
-def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> RowHashes:
+def hash_row(row: ParsedRow, images: Sequence[str] = ()) -> SplitHashes:
     """Returns a row's hashes. images: the digest of each of its images."""
     prompt, completions = _split_texts(row)
-    return RowHashes(hash_texts([*prompt, *images]), hash_texts([*prompt, *images, *completions]))
+    return SplitHashes(hash_texts([*prompt, *images]), hash_texts([*prompt, *images, *completions]))
 
 
 def hash_texts(texts: Iterable[str]) -> int:

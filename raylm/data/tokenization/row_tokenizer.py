@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig
 from raylm.config.objective import LABELED, PAIRS
-from raylm.data.formats.hashes import RowHashes, hash_row
+from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
@@ -52,7 +52,7 @@ HEAD_SCHEMA = pa.schema(
 
 length: number of tokens, also of a row that is too long and has no tokens here.
 digest: equal for equal tokens.
-prompt, whole: see RowHashes.
+prompt, whole: see SplitHashes.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
@@ -85,7 +85,7 @@ class _TokenizedRow:
     sequences: list[TokenSequence]
     omitted: list[str]
     first_length: int = 0
-    hashes: RowHashes = field(default_factory=RowHashes)
+    hashes: SplitHashes = field(default_factory=SplitHashes)
 
 
 class RowTokenizer:

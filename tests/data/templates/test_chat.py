@@ -364,7 +364,8 @@ def test_servers_accept_the_options_of_an_exported_template(tokenizer: Any) -> N
     """vLLM passes only variables that it finds in the template."""
     from vllm.renderers.hf import resolve_chat_template_kwargs
 
-    exported = _template(tokenizer, enable_thinking=False).to_jinja()
+    jinja = "{{ 'Think.' if enable_thinking }}" + tokenizer.chat_template
+    exported = _template(tokenizer, jinja, enable_thinking=False).to_jinja()
     asked = {"enable_thinking": True, "other": 1}
     assert resolve_chat_template_kwargs(tokenizer, exported, asked) == {"enable_thinking": True}
 
