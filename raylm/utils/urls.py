@@ -23,8 +23,8 @@ _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",
     re.IGNORECASE | re.DOTALL,
 )
-_HARMLESS = re.compile(r"\?((endpoint_override|region|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
-"""Options of object storage that contain no secrets."""
+_HARMLESS = re.compile(r"\?((endpoint_override|region|revision|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
+"""Options of object storage and the Hub that contain no secrets."""
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
 """Does not match a command for a model, such as /no_think."""
 _COMMANDS = ("agent", "rollout.agent")
