@@ -168,10 +168,10 @@ class DataConfig(BaseConfig):
     every token."""
     max_seq_len: int = Field(default=1024, ge=8)
     """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
-    truncation: Literal["drop", "keep_start", "keep_end", "split"] = "drop"
-    """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
-    after the last assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept.
-    `split`: plain text is split into several sequences."""
+    truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
+    """What happens to a sequence longer than `max_seq_len`. `split`: plain text is split into several sequences, and
+    other rows are skipped and counted. `drop`: plain text is skipped too. `keep_start`: it ends after the last
+    assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept."""
     packing: bool = True
     """Pack several sequences into one, without padding. Attention never crosses from one sequence to another."""
     shuffle: bool = True
@@ -191,7 +191,8 @@ class DataConfig(BaseConfig):
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""
     max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
-    """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
+    """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens) in each dataset. The run
+    stops above it."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
     """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
     in several windows, each with an equal part of every dataset. The memory of a run depends on this size, and not on
@@ -228,10 +229,4 @@ class DataConfig(BaseConfig):
         for name in self.eval_names:
             if self.eval_names.count(name) > 1:
                 raise ValueError(f"eval has two datasets with the name {name}. Set `name` of one of them")
-        return self
-
-    @model_validator(mode="after")
-    def check_split(self) -> Self:
-        if self.truncation == "split" and self.loss_on == "last_assistant":
-            raise ValueError("truncation=split is for plain text, so it excludes loss_on=last_assistant")
         return self

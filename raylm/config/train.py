@@ -165,7 +165,7 @@ RULES: tuple[Rule, ...] = (
         "section loss and data.loss_on=all are for objective.name=sft, not {0.objective.name}. Remove them",
     ),
     (
-        lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation in ("keep_end", "split"),
+        lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation == "keep_end",
         "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both sides need the same "
         "prompt. Set data.truncation=drop or keep_start",
     ),

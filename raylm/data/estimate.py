@@ -108,7 +108,12 @@ def _estimate_from_window(
     reader: WindowReader, config: DataConfig, *, num_windows: int, seed: int, where: str
 ) -> DatasetEstimate:
     table, report = reader.read(0)
-    report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1)
+    report.check(
+        where,
+        on_bad_row=config.on_bad_row,
+        max_bad_ratio=config.max_bad_ratio if num_windows == 1 else 1,
+        is_partial=num_windows > 1,
+    )
     num_later = (num_windows - 1) * len(table.lengths) * config.train_ratio
     if config.eval_ratio:
         table = table.take(~select_held_out(table, config.eval_ratio, seed=seed, num_windows=num_windows).find(table))

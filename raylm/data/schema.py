@@ -250,6 +250,11 @@ def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
     return "" if value is None else check_text(value, key)
 
 
+def format_as_text(value: JsonValue) -> str:
+    """Returns text unchanged, and any other value as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
 def check_text(value: JsonValue, where: str) -> str:
     """Returns the value if it is valid text. Raises RowProblem."""
     if not isinstance(value, str):
@@ -300,6 +305,8 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
         )
     if calls and content is None:
         content = ""
+    if role == "assistant" and _is_json_content(content):
+        content = format_as_text(content)
     parts = _parse_content(content, f"{where} ({role})")
     result: Message = {"role": role, "content": parts.text}
     if parts.images:
@@ -320,6 +327,13 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
     if not _is_trained(message, where):
         result["train"] = False
     return result
+
+
+def _is_json_content(content: JsonValue) -> bool:
+    """Returns whether a message's content is a number or an object. Lists are always content parts."""
+    if isinstance(content, dict):
+        return content.get("type") not in _PART_TYPES and "parts" not in content
+    return isinstance(content, int | float)
 
 
 def parse_if_json(value: JsonValue) -> JsonValue:

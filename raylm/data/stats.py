@@ -25,6 +25,7 @@ from raylm.errors import RaylmError
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
+_SOURCE_COLUMNS = ("path", "rows", "used", "tokens", "dropped_tokens")
 
 
 def compute_data_stats(
@@ -138,7 +139,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
             f"duplicates   {stats['duplicates']:,}",
         ]
     titles = {
-        "sources": "datasets (rows, used rows, tokens)",
+        "sources": "datasets (rows, used rows, tokens, dropped tokens)",
         "longest": "longest rows (tokens)",
         "duplicate_examples": "duplicates (and the first row with the same tokens)",
     }
@@ -146,7 +147,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
         if rows := stats.get(key):
             lines += ["", title]
             for row in rows:
-                cells = row.values() if isinstance(row, dict) else row
+                cells = [row[name] for name in _SOURCE_COLUMNS] if isinstance(row, dict) else row
                 lines.append("  " + "  ".join(map(str, cells)))
     for name, summary in stats.get("near_duplicates", {}).items():
         original = "an earlier row" if name == TRAIN else "a training row"

@@ -102,7 +102,12 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
         data = _plan_windows(config, data, reader, folder)
-    data.report.check("data.train", on_bad_row=data_config.on_bad_row, max_bad_ratio=data_config.max_bad_ratio)
+    data.report.check(
+        "data.train",
+        on_bad_row=data_config.on_bad_row,
+        max_bad_ratio=data_config.max_bad_ratio,
+        is_partial=not data.is_fully_read,
+    )
     where = "data.train" if data.is_fully_read else f"data.train, window 1 of {len(dataset.windows):,}"
     logger.info("%s: %s", where, data.report.describe())
     if data_config.train_ratio < 1:

@@ -21,7 +21,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.sampler import Window, WindowStart
 from raylm.data.batching.split import HeldOutRows
-from raylm.data.tokenization.report import DataReport, describe_bad_ratio
+from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
@@ -77,6 +77,8 @@ class WindowPlanner:
         self._reports = _read_reports(job.run.windows)
         self._reported_parts = set(job.first_report.omitted if job.first_report else ())
         self._has_reported_content = False
+        first_sources = job.first_report.sources if job.first_report else ()
+        self._reported_drops = {source.path for source in first_sources if source.drops_many_tokens}
         job.run.windows.mkdir(exist_ok=True)
 
     def prepare(self, epoch: int, number: int) -> Window:
@@ -89,7 +91,7 @@ class WindowPlanner:
         report.check_malformed(job.config.data.on_bad_row, _SKIP_ROW)
         if job.first_report:
             reports = (report for earlier, report in self._reports.items() if earlier <= number)
-            self._check_total(reduce(DataReport.add, reports, job.first_report))
+            self._check_total(reduce(DataReport.add, reports, job.first_report), number)
         self._check_unchanged(number, table.compute_digest())
         plan = get_packing_options(job.config).plan_window(table.lengths, table.weights, epoch=epoch, window=number)
         return Window(table, plan)
@@ -123,12 +125,17 @@ class WindowPlanner:
         if not file.is_file():
             write_atomically(file, digest)
 
-    def _check_total(self, total: DataReport) -> None:
-        """Raises DataError if too many of the rows so far cannot be used."""
-        problem = describe_bad_ratio(total.used, total.rejected_by_reason, self._job.config.data.max_bad_ratio)
-        if problem:
-            rejected = self._job.run.path / REJECTED_FILE
-            raise DataError("data.train", problem, f"See {rejected}. To skip these rows, raise data.max_bad_ratio.")
+    def _check_total(self, total: DataReport, number: int) -> None:
+        """Checks the counts up to a window. Raises DataError if a dataset has too many rejected rows, and warns once
+        if it drops many tokens."""
+        job = self._job
+        remedy = f"See {job.run.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
+        is_partial = number + 1 < len(job.dataset.windows)
+        total.check_bad_ratio("data.train", job.config.data.max_bad_ratio, is_partial=is_partial, remedy=remedy)
+        for source in total.sources:
+            if source.drops_many_tokens and source.path not in self._reported_drops:
+                self._reported_drops.add(source.path)
+                source.warn_about_dropped_tokens(f"data.train, up to window {number + 1}")
 
 
 class Feeder:

@@ -78,7 +78,7 @@ def test_roles_are_mapped() -> None:
         ({"messages": [{"content": "x"}]}, "message 0 has no role."),
         ({"messages": [{"role": "bot", "content": "x"}]}, "role 'bot' is not one of system, user, assistant, tool."),
         ({"messages": [USER, {"role": "assistant", "content": None}]}, "message 1 (assistant) has no content."),
-        ({"messages": [USER, {"role": "assistant", "content": 3}]}, "message 1 (assistant) has a number as content."),
+        ({"messages": [{"role": "user", "content": 3}, BOT]}, "message 0 (user) has a number as content."),
         (
             {"messages": [USER, BOT, {"role": "system", "content": "x"}]},
             "has a system message after the first message.",

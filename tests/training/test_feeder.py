@@ -99,6 +99,15 @@ def test_the_ratio_of_bad_rows_is_that_of_all_windows_so_far_also_after_a_restar
             restarted.prepare(0, 2)
 
 
+def test_tokens_that_later_windows_drop_give_one_warning(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    _, planner = start(dict.fromkeys(range(81, 91), TOO_LONG))
+    planner.prepare(0, 1)
+    assert "are dropped" not in caplog.text
+    for number in (2, 3, 4):
+        planner.prepare(0, number)
+    assert caplog.text.count("rows.jsonl are dropped") == 1
+
+
 def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_path: Path) -> None:
     replaced = {3: TOO_LONG, 50: {"messages": []}, 199: TOO_LONG}
     for windows in ([(0, 1), (0, 2)], [(0, 2), (0, 3), (0, 4), (1, 0), (1, 1)]):

@@ -37,7 +37,8 @@ from raylm.data.formats.content import (
     parse_container,
     read_name,
 )
-from raylm.data.formats.renaming import IMAGE_KEYS
+from raylm.data.formats.labels import find_label_columns, find_option_columns, refers_to_unmarked_options
+from raylm.data.formats.renaming import COMPLETION_KEYS, IMAGE_KEYS
 
 Rows = Sequence[Mapping[str, Any]]
 _Names = dict[str, list[str]]
@@ -56,12 +57,14 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     values = _find_longest_values(rows)
     media = [name for name in values if is_media(name, values[name])]
     values = {name: value for name, value in values.items() if name not in media}
+    if prompt_use is None and not media and (classification := _suggest_classification(rows, values)):
+        return classification
     parts = _group_columns(rows, values, prompt_use)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
         _complete_turn(parts, values, needs_completion=prompt_use is None)
     elif not parts[PROMPT] and not parts[_CHAT]:
         parts[PROMPT] = parts.pop(CONTEXT, [])
-    if _has_alternatives(parts, values):
+    if _has_alternatives(parts, values) or _loses_option_letters(rows, parts, values):
         return {}
     columns: dict[str, str | tuple[str, ...]] = {}
     keys = _choose_keys(parts, values, needs_completion=prompt_use is None)
@@ -80,6 +83,17 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
         elif names:
             columns[key] = tuple(names)
     return columns
+
+
+def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, str | tuple[str, ...]]:
+    """Returns the `columns` of a table of texts and their labels, or nothing for other tables."""
+    for name, value in values.items():
+        if not isinstance(value, str) or read_name(name).part in COMPLETION_PARTS:
+            continue
+        if (name == "text" or _has_content(name, rows)) and (labels := find_label_columns(values, name)):
+            label = max(labels, key=lambda label: _is_words(values[label]))  # a class's name rather than its number
+            return {"prompt": name, "response": label if _is_always_set(label, rows) else (label,)}
+    return {}
 
 
 def _find_longest_values(rows: Rows) -> dict[str, Any]:
@@ -233,13 +247,23 @@ def _has_alternatives(parts: _Names, values: Mapping[str, Any]) -> bool:
     completion_columns = [
         name for part in (COMPLETION, CHOSEN, REJECTED) for name in parts[part] if not is_messages(values[name])
     ]
-    if any(
-        isinstance(values[name], list) and len(values[name]) > 1 and name != "output" for name in completion_columns
-    ):
-        return True
+    for name in completion_columns:
+        is_plural = read_name(name).stem[-1] in ("answers", "responses", "outputs", "completions", "solutions")
+        if is_plural and isinstance(parse_container(values[name]), list | dict):
+            return True
+        if isinstance(values[name], list) and len(values[name]) > 1 and name not in COMPLETION_KEYS:
+            return True
     return bool(parts[COMPLETION] and not parts[PROMPT]) and any(
         _ends_with_assistant_turn(values[name]) for name in parts[_CHAT]
     )
+
+
+def _loses_option_letters(rows: Rows, parts: _Names, values: Mapping[str, Any]) -> bool:
+    """Returns whether the rows are multiple choice, and joining their columns wouldn't show which option is which."""
+    answers = parts[COMPLETION] or [name for name in values if read_name(name).part == COMPLETION]
+    others = [name for name in values if not read_name(name).is_metadata]
+    has_unmarked = any(refers_to_unmarked_options(rows, answer, name) for answer in answers for name in others)
+    return has_unmarked or bool(find_option_columns(values))
 
 
 def _ends_with_assistant_turn(chat: JsonValue) -> bool:
@@ -258,7 +282,8 @@ def _choose_keys(parts: _Names, values: Mapping[str, Any], *, needs_completion: 
         [*parts[CONTEXT], *(name for name in parts[OTHER] if name not in after_completion)], values
     )
     completion = [*parts[REASONING], *_sort_like_row([*parts[COMPLETION], *after_completion], values)]
-    if parts[COMPLETION] == ["output"] and isinstance(values["output"], list) and not is_messages(values["output"]):
+    has_list = parts[COMPLETION] == ["output"] and isinstance(values["output"], list)
+    if has_list and not is_messages(values["output"]) and "instruction" not in values:  # LMFlow's ranked outputs
         return {"input": [*parts[SYSTEM], *context, *after_completion, *parts[PROMPT]]}
     keys = {"system": parts[SYSTEM], "tools": parts[TOOLS]}
     completion_key = "completion"
@@ -305,5 +330,5 @@ def _sort_like_row(names: Collection[str], values: Mapping[str, Any]) -> list[st
 
 def _needs_conversion(key: str, value: JsonValue) -> bool:
     """Whether a value has to be written as text, which only a list of columns does."""
-    is_text_key = key not in ("history", "tools", "label", "images")
+    is_text_key = key not in ("history", "tools", "label", "images", *COMPLETION_KEYS)
     return is_text_key and not isinstance(value, str) and not is_messages(value)

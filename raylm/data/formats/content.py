@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.schema import parse_if_json
+from raylm.data.schema import ROLE_ALIASES, ROLES, parse_if_json
 
 SYSTEM = "system"
 TOOLS = "tools"
@@ -80,6 +80,7 @@ _MEDIA_FILE = re.compile(
     r"^data:(image|video|audio)/|\.(jpe?g|png|gif|webp|bmp|tiff?|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)",
     re.IGNORECASE,
 )
+_ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
 _FILLERS = ("text", "content", "message", "messages", "str", "a", "b", "j", "k")
 """Words at the end of a name that do not say which part it is."""
@@ -278,6 +279,14 @@ def is_messages(value: JsonValue) -> bool:
     if isinstance(value, dict):
         return _is_message(value) or is_messages(value.get("messages"))
     return isinstance(value, list) and bool(value) and all(map(_is_message, value))
+
+
+def is_json_completion(value: JsonValue) -> bool:
+    """Returns whether a completion is trained as JSON, because it's neither text nor (malformed) messages."""
+    if isinstance(value, str | None) or is_messages(value):
+        return False
+    objects = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict)]
+    return not any("messages" in item or item.get("role", item.get("from")) in _ROLE_NAMES for item in objects)
 
 
 def parse_container(value: JsonValue) -> JsonValue:

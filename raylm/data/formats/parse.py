@@ -18,15 +18,18 @@ from raylm.data.formats.content import (
     flatten_texts,
     has_value,
     is_content,
+    is_json_completion,
     is_label,
     is_media,
     is_repeated,
     read_name,
 )
 from raylm.data.formats.images import place_images
+from raylm.data.formats.labels import find_option_columns
 from raylm.data.formats.preferences import (
     RoleMap,
     parse_alpaca_prompt,
+    parse_history,
     parse_labeled,
     parse_message_pair,
     parse_openai_pair,
@@ -53,7 +56,9 @@ from raylm.data.schema import (
     RowProblem,
     as_utf8,
     build_conversation,
+    check_text,
     describe_type,
+    format_as_text,
     get_messages,
     get_required_text,
     parse_conversation,
@@ -207,7 +212,7 @@ def describe_column(name: str) -> str:
 
 
 _COMPLETION_KEYS = ("answer", "completion", "output", "response", "text")
-_PROMPT_KEYS = ("prompt", "question")
+_PROMPT_KEYS = ("prompt", "question", "query")
 """Keys whose empty text is a missing value."""
 
 
@@ -235,6 +240,9 @@ def _find_content(row: ParsedRow, unused: Mapping[str, Any]) -> tuple[str, ...]:
     if row.kind in ("conversation", "text2text"):  # without their label, bad completions would be trained
         labels = [name for name in LABEL_COLUMNS if name in unused]
         names += [name for name in labels if is_label(name, unused[name], _collect_used_texts(row).completions)]
+    if options := find_option_columns(unused):
+        prompt = "\n".join(_collect_used_texts(row).prompt)
+        names += [name for name in options if str(unused[name]).strip() not in prompt]
     if row.kind != "text":  # articles and web pages are complete without their images
         media = [name for name, value in unused.items() if is_media(name, value)]
         names += [name for name in media if not (row.has_images and read_name(name).names_images)]
@@ -292,7 +300,10 @@ def detect_format(instance: Mapping[str, Any]) -> str:
     if name := _match_keys(tuple(instance)):
         outputs = instance.get("output")
         if name == "text2text" and isinstance(outputs, list) and outputs:
-            return "text_to_scored_textlist" if isinstance(outputs[0], dict) else "text_to_textlist"
+            if isinstance(outputs[0], str):
+                return "text_to_textlist"
+            if isinstance(outputs[0], dict) and {"score", "text"} <= outputs[0].keys():
+                return "text_to_scored_textlist"
         return name
     keys = ", ".join(sorted(map(str, instance))[:8]) or "none"
     raise LayoutProblem(f"has keys ({keys}) that match no format.")
@@ -326,27 +337,36 @@ def _build_single_turn(prompt: str, completion: str) -> list[Message]:
 
 
 def _parse_alpaca(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    assistant_turn: Message = {"role": "assistant", "content": get_required_text(instance, "output")}
+    assistant_turn: Message = {"role": "assistant", "content": _get_completion(instance, "output")}
     return _build_conversation_row([*parse_alpaca_prompt(instance, role_map), assistant_turn], instance)
 
 
-def _make_single_turn_parser(prompt_key: str, completion_key: str) -> Parser:
+def _get_completion(instance: Mapping[str, Any], key: str) -> str:
+    value = instance[key]
+    if is_json_completion(value):
+        value = format_as_text(value)
+    if not isinstance(value, str | None):
+        raise LayoutProblem(f"{key} has messages, not text.")
+    return check_text(value, key)
+
+
+def _make_turn_parser(prompt_key: str, completion_key: str, *, has_history: bool = False) -> Parser:
     def parse(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-        for key in (prompt_key, completion_key):
-            if not isinstance(instance[key], str | None):
-                raise LayoutProblem(f"{key} is {describe_type(instance[key])}, not text.")
-        return _build_conversation_row(
-            _build_single_turn(get_required_text(instance, prompt_key), get_required_text(instance, completion_key)),
-            instance,
-        )
+        if not isinstance(instance[prompt_key], str | None):
+            raise LayoutProblem(f"{prompt_key} is {describe_type(instance[prompt_key])}, not text.")
+        history = parse_history(instance.get("history") or [], role_map) if has_history else []
+        turn = _build_single_turn(get_required_text(instance, prompt_key), _get_completion(instance, completion_key))
+        return _build_conversation_row([*history, *turn], instance)
 
     return parse
 
 
 def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    if isinstance(instance["prompt"], list | dict) or isinstance(instance["completion"], list | dict):
+    completion = instance["completion"]
+    has_messages = isinstance(completion, list | dict) and not is_json_completion(completion)
+    if has_messages or isinstance(instance["prompt"], list | dict):
         return ParsedRow("conversation", parse_prompt_completion(instance, role_map))
-    return ParsedRow("text2text", (get_required_text(instance, "prompt"), get_required_text(instance, "completion")))
+    return ParsedRow("text2text", (get_required_text(instance, "prompt"), _get_completion(instance, "completion")))
 
 
 def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
@@ -354,7 +374,7 @@ def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
 
 
 def _parse_text2text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    return ParsedRow("text2text", (get_required_text(instance, "input"), get_required_text(instance, "output")))
+    return ParsedRow("text2text", (get_required_text(instance, "input"), _get_completion(instance, "output")))
 
 
 def _make_parser(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], dict[str, Any]]) -> Parser:
@@ -430,13 +450,18 @@ FORMATS: dict[str, FormatSpec] = {
         "a text and its continuation, without a template; or messages",
     ),
     "prompt_response": FormatSpec(
-        ("prompt", "response"), _make_single_turn_parser("prompt", "response"), "one user turn, one assistant turn"
+        ("prompt", "response"), _make_turn_parser("prompt", "response"), "one user turn, one assistant turn"
     ),
     "question_answer": FormatSpec(
-        ("question", "answer"), _make_single_turn_parser("question", "answer"), "one user turn, one assistant turn"
+        ("question", "answer"), _make_turn_parser("question", "answer"), "one user turn, one assistant turn"
     ),
     "text2text": FormatSpec(
         ("input", "output"), _parse_text2text, "LMFlow: a text and its continuation, without a template"
+    ),
+    "query_response": FormatSpec(
+        ("query", "response"),
+        _make_turn_parser("query", "response", has_history=True),
+        "ms-swift: query, response, history, system",
     ),
     "tokens": FormatSpec(("input_ids",), _parse_tokens, "token ids of another tool: input_ids, labels, attention_mask"),
     "image_text": FormatSpec(("images",), _parse_image_text, "LMFlow: images with a text, or with messages"),

@@ -12,6 +12,7 @@ _COMPLETION_KEYS = {
     "alpaca": "output",
     "question_answer": "answer",
     "prompt_response": "response",
+    "query_response": "response",
     "prompt_completion": "completion",
     "text2text": "output",
     "image_text": "text",
@@ -22,9 +23,20 @@ _FORMATS_BY_PROMPT_KEY = (
     ("question", "question_answer"),
     ("prompt", "prompt_response"),
     ("input", "text2text"),
+    ("query", "query_response"),
 )
 """Key of a row that has only a prompt -> format of the row."""
-PROMPT_SOURCE_KEYS = ("prompt", "question", "instruction", "input", "text", "messages", "conversations", "turns")
+PROMPT_SOURCE_KEYS = (
+    "prompt",
+    "question",
+    "query",
+    "instruction",
+    "input",
+    "text",
+    "messages",
+    "conversations",
+    "turns",
+)
 """Keys from which one of the formats reads the prompt."""
 
 

@@ -7,7 +7,8 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import is_messages, parse_container
+from raylm.data.formats.content import is_json_completion, is_messages, parse_container
+from raylm.data.formats.renaming import COMPLETION_KEYS
 from raylm.data.schema import (
     LayoutProblem,
     Message,
@@ -15,6 +16,7 @@ from raylm.data.schema import (
     build_conversation,
     check_text,
     describe_type,
+    format_as_text,
     get_messages,
     get_optional_text,
     get_required_text,
@@ -129,7 +131,7 @@ def parse_alpaca_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[
     """Returns the messages of `history`, `instruction` and `input`. Raises RowProblem."""
     parts = (get_required_text(instance, "instruction"), get_optional_text(instance, "input"))
     user_turn: Message = {"role": "user", "content": "\n".join(filter(None, parts))}
-    return [*_parse_history(instance.get("history") or [], role_map), user_turn]
+    return [*parse_history(instance.get("history") or [], role_map), user_turn]
 
 
 def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
@@ -137,7 +139,7 @@ def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
     return [{**message, "train": False} if message["role"] == "assistant" else message for message in prompt]
 
 
-def _parse_history(history: JsonValue, role_map: RoleMap) -> list[Message]:
+def parse_history(history: JsonValue, role_map: RoleMap) -> list[Message]:
     """Parses earlier turns: messages, or pairs of a user text and an assistant text."""
     if not isinstance(history, list):
         raise RowProblem(f"history is {describe_type(history)}, not a list.")
@@ -226,6 +228,8 @@ def _build_prompt_fields(
 
 def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "assistant") -> list[Message]:
     """Parses a prompt or a completion. role: of the message that a text becomes."""
+    if where in COMPLETION_KEYS and value != [] and is_json_completion(value):
+        value = format_as_text(value)
     if isinstance(value, str):
         return [{"role": role, "content": check_text(value, where)}]
     if isinstance(value, dict) and "messages" in value:

@@ -1,6 +1,5 @@
 """Gives a row the keys of its format: applies `columns`, and parses lists that are stored as JSON text."""
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -8,7 +7,7 @@ from pydantic import JsonValue
 
 from raylm.data.formats.content import is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
-from raylm.data.schema import LayoutProblem, RowProblem, as_utf8, describe_type, parse_if_json
+from raylm.data.schema import LayoutProblem, RowProblem, as_utf8, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined."""
@@ -16,6 +15,7 @@ Columns = Mapping[str, str | tuple[str, ...]]
 IMAGE_KEYS = ("images", "image")
 MESSAGE_COLUMNS = ("messages", "conversations", "chosen_messages", "rejected_messages")
 TEXT_OR_MESSAGE_COLUMNS = ("prompt", "completion", "chosen", "rejected", "preferred_output", "non_preferred_output")
+COMPLETION_KEYS = ("answer", "completion", "output", "response", "chosen", "rejected")
 _NO_TEXT_KEYS = (*IMAGE_KEYS, "history", "tools", "functions", "label")
 
 
@@ -77,7 +77,7 @@ def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
         return values[0]
     containers = [parse_container(value) for value in values]
     if not any(map(is_messages, containers)):
-        return "\n\n".join(map(_format_text, values))
+        return "\n\n".join(map(format_as_text if key in COMPLETION_KEYS else _format_lines, values))
     if len(containers) == 1:
         return containers[0]
     messages: list[JsonValue] = []
@@ -88,10 +88,10 @@ def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
     return messages
 
 
-def _format_text(value: JsonValue) -> str:
+def _format_lines(value: JsonValue) -> str:
     if isinstance(value, list):
-        return "\n".join(map(_format_text, value))
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        return "\n".join(map(_format_lines, value))
+    return format_as_text(value)
 
 
 def _collect_images(instance: Mapping[str, Any]) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from pydantic import JsonValue
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.files import get_suffix, open_bytes
+from raylm.data.sources.spreadsheets import read_sheet
 from raylm.errors import first_line, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
 MAX_ROW_BYTES = 64 * 2**20
 _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
-_HEADER_CHARS = 2**16
-"""Characters of a CSV file's first line that determine its separator."""
 _MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
 """A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
 _LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
@@ -48,7 +47,7 @@ class RawRow:
     """A row of a file.
 
     index: from 0; -1 for a problem of the whole file.
-    line: from 1; 0 for files without lines.
+    line: from 1; 0 for files without lines. In a CSV file, it's the row number that a spreadsheet shows.
     text: the row as JSON; None if there is a problem.
     format: format of the rows according to the file, or "".
     unread: whether the disk or the network failed, so that reading the file again may succeed.
@@ -102,6 +101,8 @@ def format_position(path: str, index: int, line: int) -> str:
         return f"{path}: row {index}"
     if get_suffix(path) == ".json":
         return f"{path}: instance {index} (line {line})"
+    if get_suffix(path) in (".csv", ".tsv"):
+        return f"{path}: row {line}"
     return f"{path}: line {line}"
 
 
@@ -203,33 +204,15 @@ def _skip_space(text: str, offset: int) -> int:
 
 
 def _read_csv(path: str) -> Iterator[RawRow]:
-    """Yields the rows of a CSV or TSV file with column names. Spreadsheets separate the columns of a CSV file with
-    commas, semicolons or tabs: the separator is the one that gives the first line the most columns."""
     csv.field_size_limit(MAX_ROW_BYTES)
+    separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
     with open_bytes(path) as stream:
         text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
-        header = text.readline()
-        separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
-        separator = max(
-            separators, key=lambda candidate: len(next(csv.reader([header[:_HEADER_CHARS]], delimiter=candidate), []))
-        )
-        rows = csv.reader(itertools.chain([header], text), delimiter=separator, strict=True)
-        try:
-            names = next(rows, [])
-            if len(set(names)) != len(names):
-                raise RowProblem("two columns have the same name.", "Rename one.")
-            index = 0
-            line = rows.line_num + 1
-            for values in rows:
-                if values:
-                    if len(values) == len(names):
-                        yield RawRow(index, line, json.dumps(dict(zip(names, values, strict=True)), ensure_ascii=False))
-                    else:
-                        yield RawRow(index, line, None, f"has {len(values)} values for {len(names)} columns.")
-                    index += 1
-                line = rows.line_num + 1
-        except csv.Error as error:
-            raise RowProblem(f"line {rows.line_num}: {error}.") from None
+        for index, (number, row) in enumerate(read_sheet(text, separators)):
+            if isinstance(row, RowProblem):
+                yield RawRow(index, number, None, str(row))
+            else:
+                yield RawRow(index, number, json.dumps(row, ensure_ascii=False))
 
 
 def _read_text(path: str) -> Iterator[RawRow]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from raylm.config.data import SourceConfig
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.formats.labels import find_label_columns
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.schema import LayoutProblem, RowProblem, UnusedRow, as_row_problem, load_json
@@ -136,6 +137,9 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
         raise add_advice(problem, instance, file) from None
     if row.content_columns and not file.is_guessed(declared_format):
         return replace(row, content_columns=())
+    if row.kind == "text" and row.ignored_columns and not row.content_columns and file.is_guessed(declared_format):
+        labels = find_label_columns(instance, "text")
+        return replace(row, content_columns=tuple(name for name in row.ignored_columns if name in labels))
     return row
 
 

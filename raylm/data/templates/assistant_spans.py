@@ -75,13 +75,22 @@ class AssistantTurnRenderer:
     def render_sequences(
         self, messages: Sequence[Message], tools: Sequence[Tool] | None, options: Mapping[str, Any]
     ) -> list[AssistantSpans]:
-        """Returns the sequences of a conversation. Renders it two to four times per assistant turn."""
+        """Returns the sequences of a conversation. Renders it two to four times per assistant turn.
+
+        An opening assistant turn, such as a greeting, has no prompt, so it's only context for the later turns.
+        """
         sequences: list[AssistantSpans] = []
         trailing_text = ""
+        first_user_turn = next((position for position, message in enumerate(messages) if message["role"] == "user"), 0)
         for position, message in enumerate(messages):
-            if message["role"] != "assistant":
+            if message["role"] != "assistant" or position == 0:
                 continue
-            prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
+            try:
+                prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
+            except RowProblem:
+                if position < first_user_turn:  # a system message alone is no prompt either: Qwen 3.5
+                    continue
+                raise
             turn_text, trailing_text = self._render_turn(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
                 sequences.append(AssistantSpans(""))
@@ -225,7 +234,7 @@ class AssistantTurnRenderer:
             if opened.endswith(text[:size]) and (size == len(opened) or _TAG.search(text[:size])):
                 return text[size:]  # prompt and turn close the block: DeepSeek V3.2
         if tag := re.fullmatch(r"\s*<(\w+)>\s*", opened):  # cannot contain thinking: DeepSeek R1, RWKV, Laguna XS.2
-            return _close_tag(turn["content"], tag[1], text)
+            return _close_tag(turn, tag[1], text)
         return text  # the prompt ends with other text: Gemma 4, Solar Open
 
     def _find_header(self, header: str, rendered: str, history: str, limit: int) -> tuple[int, int]:
@@ -264,10 +273,12 @@ def measure_common_prefix(first: str, second: str) -> int:
     return next((index for index, (left, right) in pairs if left != right), min(len(first), len(second)))
 
 
-def _close_tag(content: str, tag: str, text: str) -> str:
+def _close_tag(turn: Message, tag: str, text: str) -> str:
     """Returns the turn after a prompt that opens <tag>, for templates that drop the turn's text in this tag."""
     closing = f"</{tag}>"
-    thinking, closes, final_answer = content.rpartition(closing)
+    if reasoning := turn.get("reasoning"):
+        return f"{reasoning.strip()}\n{closing}\n\n{text.lstrip().removeprefix(closing).lstrip()}"
+    thinking, closes, final_answer = turn["content"].rpartition(closing)
     if not closes and text.lstrip().startswith(closing):  # the template has closed it: Laguna XS.2
         return f"\n{text.lstrip()}"
     if not closes:

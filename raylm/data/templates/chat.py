@@ -7,7 +7,7 @@ from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.data.schema import Message, RowProblem
+from raylm.data.schema import Message, RowProblem, UnusedRow
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.dropped_text import find_dropped, mark_texts
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
@@ -69,6 +69,8 @@ class ChatTemplate:
         except RowProblem as problem:
             remedy = self._suggest_remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
             raise RowProblem(problem.problem, remedy) from None
+        if not sequences:
+            raise UnusedRow("no_loss", "has no assistant turn that follows a prompt.")
         dropped = "the list of tools" if drops_tools else ""
         if not _shows_thinking(messages, sequences, self.reasoning_markers):
             dropped = "the thinking of an assistant turn"

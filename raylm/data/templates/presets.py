@@ -68,8 +68,8 @@ class Preset(BaseConfig):
     alternate: bool = False
     """Reject conversations in which user and assistant do not alternate."""
     reasoning: Literal["none", "dropped", "last_turn"] = "none"
-    """Thinking: `dropped` removes it from every assistant turn, `last_turn` keeps it only after the last user
-    message."""
+    """Thinking: with `dropped`, the prompt opens a <think> block and earlier turns lose theirs, as in DeepSeek R1.
+    `last_turn` keeps thinking only after the last user message."""
 
     @model_validator(mode="before")
     @classmethod

@@ -11,6 +11,7 @@ with the token " four".
 
 import json
 import re
+import unicodedata
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
@@ -55,6 +56,7 @@ class Encoder:
         self._backend.no_padding()
         self._backend.no_truncation()
         self._token_bytes = _compute_byte_lengths(tokenizer)
+        self._normalizes = self._backend.normalizer is not None
         special = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
 
@@ -72,19 +74,26 @@ class Encoder:
         return [self.encode([row])[0] for row in rows]  # the tokenizer rejects the batch because of one text
 
     def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        has_literals = [any([segment.literal for segment in row]) for row in rows]
-        plain_rows = [row for row, has_literal in zip(rows, has_literals, strict=True) if not has_literal]
-        if self._token_bytes is None:
-            encoded = iter(self._encode_with_offsets(plain_rows))
-        else:
-            encoded = iter(self._encode_with_byte_lengths(plain_rows))
-        results: list[TokenSequence | RowProblem] = []
-        for row, has_literal in zip(rows, has_literals, strict=True):
-            if has_literal:
-                results.append(self._encode_with_literals(row))
+        results: dict[int, TokenSequence | RowProblem] = {}
+        fast_rows = {}
+        slow_rows = {}
+        for position, row in enumerate(rows):
+            if any([segment.literal for segment in row]):
+                results[position] = self._encode_with_literals(row)
+            elif self._can_count_bytes(row):
+                fast_rows[position] = row
             else:
-                results.append(next(encoded))
-        return results
+                slow_rows[position] = row
+        for group, encode in ((fast_rows, self._encode_with_byte_lengths), (slow_rows, self._encode_with_offsets)):
+            if group:
+                results.update(zip(group, encode(list(group.values())), strict=True))
+        return [results[position] for position in range(len(rows))]
+
+    def _can_count_bytes(self, row: Sequence[Segment]) -> bool:
+        """Returns whether a row's tokens spell exactly its bytes. NFC, which Qwen uses, leaves most text unchanged."""
+        if self._token_bytes is None:
+            return False
+        return not self._normalizes or unicodedata.is_normalized("NFC", "".join([segment.text for segment in row]))
 
     def _encode_with_byte_lengths(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         assert self._token_bytes is not None
@@ -222,13 +231,13 @@ def _count_bytes(text: str) -> int:
 def _compute_byte_lengths(tokenizer: "PreTrainedTokenizerBase") -> np.ndarray | None:
     """Returns the number of text bytes for each id, or None if it is not constant.
 
-    It is constant for byte-level tokenizers without a normalizer: they write every byte of the text as one character.
+    It is constant for byte-level tokenizers, which write every byte as one character, unless they normalize the text.
     """
     serialized = json.loads(tokenizer.backend_tokenizer.to_str())
     is_byte_level = (serialized.get("decoder") or {}).get("type") == "ByteLevel" and _is_byte_level(
         serialized.get("pre_tokenizer")
     )
-    if serialized.get("normalizer") is not None or not is_byte_level:
+    if serialized.get("normalizer") not in (None, {"type": "NFC"}) or not is_byte_level:
         return None
     vocabulary = tokenizer.backend_tokenizer.get_vocab(with_added_tokens=True)
     lengths = np.zeros(max(vocabulary.values()) + 1, np.int64)

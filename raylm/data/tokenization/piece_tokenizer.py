@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ray import ObjectRef
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 23
+TOKENS_VERSION = 24
 """Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
 
 

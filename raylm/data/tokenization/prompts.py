@@ -86,6 +86,7 @@ class PromptReader:
             row_problem = as_row_problem(error)
             reason = row_problem.reason
             problem = str(row_problem)
+            columns["dropped_tokens"] = row_problem.num_tokens
         return {
             **columns,
             "digest": compute_row_digest(reward_arguments.encode(errors="surrogatepass")),

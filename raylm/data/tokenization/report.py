@@ -33,6 +33,10 @@ from raylm.utils.formatting import format_count, join_names
 logger = logging.getLogger(__name__)
 
 FIX_ROW = "Fix the row, or set data.on_bad_row=quarantine."
+_FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncation."
+_MAX_DROPPED_RATIO = 0.05
+_MIN_JUDGED_ROWS = 100
+"""A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
 _STORED_HEAD = ("file", "index", "line", "first", "value")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
@@ -40,28 +44,71 @@ _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
 @dataclass(frozen=True, slots=True)
 class RejectedRow:
-    """A row that is not used. index: position in the file. line: from 1; 0 if unknown."""
+    """A row that is not used. index: position in the file. line: from 1; 0 if unknown. source: its dataset."""
 
     file: str
     index: int
     reason: str
     problem: str
     line: int = 0
+    source: int = 0
 
     @property
     def where(self) -> str:
         """File and position, for messages."""
         return format_position(self.file, self.index, self.line)
 
+    def to_json(self) -> str:
+        """Returns the row's line in rejected.jsonl."""
+        fields = {name: getattr(self, name) for name in ("index", "reason", "problem", "line")}
+        return json.dumps({"file": format_path(self.file), **fields}, ensure_ascii=False)
+
 
 @dataclass(frozen=True, slots=True)
 class SourceReport:
-    """Counts of one dataset. tokens: per epoch, so a weight of 2 counts them twice."""
+    """Counts of one dataset.
+
+    tokens, dropped_tokens: per epoch, so a weight of 2 counts them twice. Truncated and rejected rows drop tokens.
+    rejected: reason -> number of rows.
+    """
 
     path: str
     rows: int
     used: int
     tokens: int
+    dropped_tokens: int
+    rejected: Mapping[str, int]
+
+    def add(self, other: "SourceReport") -> "SourceReport":
+        """Returns the sum with the counts of a later window."""
+        return SourceReport(
+            self.path,
+            rows=self.rows + other.rows,
+            used=self.used + other.used,
+            tokens=self.tokens + other.tokens,
+            dropped_tokens=self.dropped_tokens + other.dropped_tokens,
+            rejected=_add_counts(self.rejected, other.rejected),
+        )
+
+    @property
+    def dropped_ratio(self) -> float:
+        """Fraction of the dataset's tokens that are dropped."""
+        return self.dropped_tokens / max(1, self.tokens + self.dropped_tokens)
+
+    @property
+    def drops_many_tokens(self) -> bool:
+        """Whether the dropped tokens deserve a warning."""
+        return self.dropped_ratio > _MAX_DROPPED_RATIO
+
+    def warn_about_dropped_tokens(self, where: str) -> None:
+        """Logs the fraction of dropped tokens."""
+        logger.warning(
+            "%s: %.1f%% of the tokens in %s are dropped, because rows are truncated or rejected. `raylm data stats` "
+            "shows why. If the rows are too long, raise data.max_seq_len.",
+            where,
+            100 * self.dropped_ratio,
+            self.path,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +116,7 @@ class DataReport:
     """Counts of the rows of a window, or of several.
 
     used: number of rows that are used.
-    rejected: the rows that are not used. A sum of reports has only the first row of each reason.
+    rejected: the rows that are not used. A sum of reports has only each dataset's first row of each reason.
     rejected_by_reason: reason -> number of rows, in order of first appearance.
     sequences: more than `used` if rows are split.
     for_evaluation: used rows that `data.eval_ratio` holds out.
@@ -109,13 +156,10 @@ class DataReport:
     def add(self, other: "DataReport") -> "DataReport":
         """Returns the sum with the report of a later window. Its size does not depend on the number of rows.
         `unused_content` stays that of the first window."""
-        first_rows: dict[str, RejectedRow] = {}
+        first_rows: dict[tuple[int, str], RejectedRow] = {}
         for row in (*self.rejected, *other.rejected):
-            first_rows.setdefault(row.reason, row)
-        sources = [
-            SourceReport(left.path, left.rows + right.rows, left.used + right.used, left.tokens + right.tokens)
-            for left, right in zip(self.sources, other.sources, strict=True)
-        ]
+            first_rows.setdefault((row.source, row.reason), row)
+        sources = [left.add(right) for left, right in zip(self.sources, other.sources, strict=True)]
         return replace(
             self,
             **{name: getattr(self, name) + getattr(other, name) for name in _COUNTS},
@@ -126,22 +170,42 @@ class DataReport:
             kinds=_add_counts(self.kinds, other.kinds),
         )
 
-    def check(self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float) -> None:
-        """Raises DataError for unused content, for the first malformed row, if too many rows are rejected,
-        or if none is left.
+    def check(
+        self, where: str, *, on_bad_row: Literal["error", "quarantine"], max_bad_ratio: float, is_partial: bool = False
+    ) -> None:
+        """Raises DataError for unused content, for the first malformed row, if a dataset has too many rejected rows,
+        or if no row is left. Warns about whatever else isn't trained on.
 
-        Logs a warning for parts of used rows that are not trained.
+        is_partial: whether the datasets have more rows than were read.
         """
         self.check_unused_content()
         self.check_malformed(on_bad_row)
-        bad_rows = [row for row in self.rejected if row.reason != BLANK]
-        first_bad_row = f"The first: {bad_rows[0].where} {bad_rows[0].problem}" if bad_rows else ""
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
-            raise DataError(where, f"no row can be used{detail}.", first_bad_row)
-        if problem := describe_bad_ratio(self.used, self.rejected_by_reason, max_bad_ratio):
-            raise DataError(where, problem, first_bad_row)
+            raise DataError(where, f"no row can be used{detail}.", _describe_first_bad_row(self.rejected))
+        self.check_bad_ratio(where, max_bad_ratio, is_partial=is_partial)
         self.warn_about_omitted(where)
+        for source in self.sources:
+            if source.drops_many_tokens:
+                source.warn_about_dropped_tokens(where)
+            elif not source.used and not is_partial:
+                logger.warning("%s: no row of %s is used", where, source.path)
+
+    def check_bad_ratio(self, where: str, max_bad_ratio: float, *, is_partial: bool, remedy: str = "") -> None:
+        """Raises DataError if a dataset has too many rejected rows. Blank rows don't count."""
+        min_rows = _MIN_JUDGED_ROWS if is_partial else 0
+        for number, source in enumerate(self.sources):
+            counts = {reason: count for reason, count in source.rejected.items() if reason != BLANK}
+            num_bad = sum(counts.values())
+            num_rows = source.used + num_bad
+            if num_bad <= max_bad_ratio * max(num_rows, min_rows):
+                continue
+            reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
+            raise DataError(
+                f"{where}: {source.path}" if len(self.sources) > 1 else where,
+                f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_ratio={max_bad_ratio}.",
+                remedy or _describe_first_bad_row([row for row in self.rejected if row.source == number]),
+            )
 
     def warn_about_omitted(self, where: str) -> None:
         """Logs a warning for the parts of used rows that are not trained."""
@@ -199,24 +263,20 @@ class DataReport:
     def write_rejected(self, path: Path, *, append: bool = False) -> None:
         """Writes each rejected row that is not blank as a line of JSON. Creates no file if there are none."""
         if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
-            rows = ({**asdict(row), "file": format_path(row.file)} for row in bad_rows)
             with path.open("a" if append else "w", encoding="utf-8") as file:
-                file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+                file.writelines(row.to_json() + "\n" for row in bad_rows)
 
 
 def _add_counts(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, int]:
     return dict(Counter(left) + Counter(right))
 
 
-def describe_bad_ratio(num_used: int, rejected_by_reason: Mapping[str, int], max_bad_ratio: float) -> str:
-    """Returns the problem if too many rows are rejected, else "". Blank rows are not bad."""
-    counts = {reason: count for reason, count in rejected_by_reason.items() if reason != BLANK}
-    num_bad = sum(counts.values())
-    num_rows = num_used + num_bad
-    if num_bad <= max_bad_ratio * num_rows:
+def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> str:
+    first = next((row for row in rejected if row.reason != BLANK), None)
+    if first is None:
         return ""
-    reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
-    return f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_ratio={max_bad_ratio}."
+    remedy = f" {_FIX_LENGTH}" if first.reason == "too_long" else ""
+    return f"The first: {first.where} {first.problem}{remedy}"
 
 
 def make_table(
@@ -255,9 +315,11 @@ def make_table(
     unused_sequences = rows.select(["file", "index", "line", "reason", "problem"]).filter(pc.invert(used)).to_pylist()
     unused = {(row["file"], row["index"]): row for row in unused_sequences}.values()
     rejected = tuple(_build_rejected_row(files[row["file"]], row) for row in unused)
-    num_unused = Counter(files[row["file"]].source for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
+    dropped_tokens = np.asarray(rows["dropped_tokens"].fill_null(0))
+    num_dropped = np.bincount(source_of_file[np.asarray(rows["file"])], dropped_tokens, len(sources)).tolist()
+    reasons = [Counter(row.reason for row in rejected if row.source == number) for number in range(len(sources))]
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
@@ -266,8 +328,15 @@ def make_table(
         loss_tokens=int(loss_tokens.sum()),
         sequences=len(table.lengths),
         sources=tuple(
-            SourceReport(format_path(source.path), used + num_unused[source_index], used, round(tokens * source.weight))
-            for source_index, (source, used, tokens) in enumerate(zip(sources, num_used, num_tokens, strict=True))
+            SourceReport(
+                format_path(source.path),
+                rows=num_used[number] + reasons[number].total(),
+                used=num_used[number],
+                tokens=round(num_tokens[number] * source.weight),
+                dropped_tokens=round(num_dropped[number] * source.weight),
+                rejected=dict(reasons[number]),
+            )
+            for number, source in enumerate(sources)
         ),
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
@@ -284,7 +353,7 @@ def _build_rejected_row(file: SourceFile, head: Mapping[str, Any]) -> RejectedRo
     """Raises DataError for the problem of a whole file."""
     if head["index"] < 0:
         raise DataError(format_path(file.path), head["problem"])
-    return RejectedRow(file.path, head["index"], head["reason"], head["problem"], head["line"])
+    return RejectedRow(file.path, head["index"], head["reason"], head["problem"], head["line"], file.source)
 
 
 def _find_unused_content(

@@ -34,6 +34,7 @@ HEAD_SCHEMA = pa.schema(
         ("line", pa.int64()),
         ("length", pa.int32()),
         ("loss_tokens", pa.int32()),
+        ("dropped_tokens", pa.int32()),
         ("digest", pa.uint64()),
         ("prompt", pa.uint64()),
         ("kind", pa.string()),
@@ -56,6 +57,7 @@ first: length of the first of two sequences that are stored as one; 0 for a sing
 reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
 problem: the reason as a sentence.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
+dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
 content_columns: see ParsedRow. Set only for the first sequence of a row.
 """
 
@@ -126,16 +128,21 @@ class RowTokenizer:
             tokenized = _TokenizedRow([_NO_TOKENS], [])
             kind = None
             value = None
+            num_tokens = 0
             problem: RowProblem | None = None
             try:
                 if isinstance(rendered, RowProblem):
                     raise rendered
                 kind = rendered.conversations.kind
                 value = rendered.conversations.value
-                tokenized = self._truncate_row(rendered, [next(encoded) for _ in rendered.sequences], row["file"])
+                row_tokens = [next(encoded) for _ in rendered.sequences]
+                num_tokens = _count_tokens(rendered, row_tokens)
+                tokenized = self._truncate_row(rendered, row_tokens, row["file"])
             except Exception as error:
                 problem = as_row_problem(error)
             row_heads = _build_heads(row, tokenized, kind, value, problem)
+            num_kept = sum(len(tokens.input_ids) for tokens in tokenized.sequences)
+            row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the pieces of a split text overlap
             # A row can be malformed because its completion is in an unused column.
             if isinstance(parsed, ParsedRow) and not isinstance(problem, UnusedRow):
                 row_heads[0]["content_columns"] = parsed.content_columns or None
@@ -245,7 +252,7 @@ class RowTokenizer:
         truncation = self._config.truncation
         if truncation == "keep_start" or (truncation == "keep_end" and row.kind == "text2text"):
             return self._keep_start(tokens)
-        if truncation == "split" and row.kind in ("text", "tokens"):
+        if truncation == "split" and _is_plain_text(row, segments, tokens):
             return _split_sequence(tokens, limit)
         if truncation == "keep_end" and row.kind in ("text", "tokens"):
             return [_slice_sequence(tokens, -limit)]
@@ -341,6 +348,21 @@ def _build_table(heads: list[dict[str, Any]], sequences: Sequence[TokenSequence]
         values = np.concatenate([getattr(tokens, name) for tokens in sequences])
         columns.append(pa.LargeListArray.from_arrays(offsets, pa.array(values)))
     return pa.table(columns, schema=TOKENS_SCHEMA)
+
+
+def _count_tokens(rendered: RenderedRow, encoded: Sequence[TokenSequence | RowProblem]) -> int:
+    """Returns the number of tokens in a row before truncation."""
+    row = rendered.conversations.rows[0]
+    if row.kind == "tokens":
+        return len(row.tokens[0])
+    return sum(len(tokens.input_ids) for tokens in encoded if isinstance(tokens, TokenSequence))
+
+
+def _is_plain_text(row: ParsedRow, segments: Sequence[Segment], tokens: TokenSequence) -> bool:
+    """Returns whether a row can be split without separating a completion from its prompt."""
+    if row.kind == "tokens":
+        return bool(tokens.loss_mask[1:].all())
+    return row.kind == "text" and all(segment.turn < 0 for segment in segments)
 
 
 def _attach_images(tokens: TokenSequence, segments: Sequence[Segment]) -> TokenSequence:

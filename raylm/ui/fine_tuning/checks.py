@@ -4,6 +4,7 @@
 so that the request can be refused. The cost: a large file delays the response, and is tokenized again by the run.
 """
 
+import re
 import tempfile
 import threading
 from collections.abc import Sequence
@@ -12,6 +13,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
+from raylm.errors import DataError
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
@@ -20,6 +22,13 @@ if TYPE_CHECKING:
     from raylm.training.resolve import ResolvedRun
 
 _NUM_PREVIEW_ROWS = 3
+_REMEDIES = {
+    r", or set data\.on_bad_row=quarantine": " and upload the file again",
+    r"set `format: \w+` for this dataset": "give roles (`columns`) only to the columns that you want to use",
+    r"data\.max_seq_len or change data\.truncation": "Max row tokens (`max_seq_len`)",
+    r", or set data\.(role_map=\{.*?\}|allow_special_tokens=true)": "",
+}
+"""Advice about settings that a request doesn't have -> what its sender can do instead."""
 IMPORT_LOCK = threading.Lock()
 """transformers imports its modules on first use, which fails if two threads do it at the same time."""
 
@@ -34,8 +43,17 @@ class CheckedRows:
 
 def check_rows(config: TrainConfig) -> CheckedRows:
     """Returns the counts of the training rows. Raises the RaylmError with which `raylm train` would stop."""
-    # The page checks a job after each change, and these settings have no effect on the rows.
-    return _check_cached(config.model_dump_json(exclude_unset=True, exclude={"optimizer", "run"}))
+    try:
+        # The page checks a job after each change, and these settings have no effect on the rows.
+        return _check_cached(config.model_dump_json(exclude_unset=True, exclude={"optimizer", "run"}))
+    except DataError as error:
+        raise DataError(error.where, _adapt_advice(error.problem), _adapt_advice(error.remedy)) from None
+
+
+def _adapt_advice(text: str) -> str:
+    for pattern, remedy in _REMEDIES.items():
+        text = re.sub(pattern, remedy, text)
+    return text
 
 
 @lru_cache(maxsize=16)

@@ -23,6 +23,7 @@ ColumnKey = Literal[
     "instruction",
     "input",
     "output",
+    "query",
     "history",
     "completion",
     "tools",

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import get_args
+from typing import TYPE_CHECKING, get_args
 
 from pydantic import JsonValue
 
@@ -13,10 +13,16 @@ from raylm.config.objective import PAIRS
 from raylm.errors import DataError
 from raylm.ui.fine_tuning.request import ColumnKey
 
+if TYPE_CHECKING:
+    from raylm.data.formats.parse import ParsedRow
+    from raylm.data.formats.renaming import Columns
+
 _NUM_EXAMPLES = 100
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
 _MAX_COLUMNS = 100
+_ROLES = {key: key for key in get_args(ColumnKey)} | {"question": "prompt", "answer": "response"}
+"""Key of a format -> its role on the page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,10 +42,10 @@ class UploadColumn:
 
 @dataclass(frozen=True, slots=True)
 class FirstRows:
-    """The beginning of an upload. is_recognized: whether raylm can read its rows without `columns`."""
+    """The beginning of an upload. is_automatic: whether its columns get no roles, because each row's keys decide."""
 
     columns: list[UploadColumn]
-    is_recognized: bool
+    is_automatic: bool
     has_pairs: bool
 
 
@@ -49,6 +55,8 @@ def read_upload_start(path: Path) -> FirstRows:
     Raises DataError if it has too many.
     """
     from raylm.data.formats.columns import suggest_columns
+    from raylm.data.formats.content import has_value
+    from raylm.data.formats.preference_pairs import classify_row
     from raylm.data.schema import parse_if_json
     from raylm.data.sources.readers import read_rows
 
@@ -58,29 +66,40 @@ def read_upload_start(path: Path) -> FirstRows:
     if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
         problem = f"has {len(names_in_file):,} columns, but the page can show {_MAX_COLUMNS}."
         raise DataError(path.name, problem, "Remove those that are not needed, and upload it again.")
-    row_kind = _detect_row_kind(path)
-    suggestion = suggest_columns(rows) if rows and not row_kind else {}
+    parsed_rows = _parse_first_rows(path)
+    suggestion = suggest_columns(rows) if rows and not parsed_rows else {}
+    roles = {}
+    if not parsed_rows:
+        roles = {name: _find_suggested_role(name, suggestion) for name in names_in_file}
+    elif path.suffix in (".csv", ".tsv"):
+        unused = {name for row in parsed_rows for name in row.ignored_columns}
+        used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
+        if used <= _ROLES.keys():
+            roles = {name: _ROLES[name] for name in used}
     columns = []
     for name in names_in_file:
-        keys = [key for key, names in suggestion.items() if name in ([names] if isinstance(names, str) else names)]
-        key = next((key for key in [*keys, name] if key in get_args(ColumnKey) and not row_kind), "")
+        key = roles.get(name, "")
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
-        columns.append(UploadColumn(name, key, isinstance(suggestion.get(key), tuple), cells))
-    has_pairs = row_kind == PAIRS or any(column.key == "rejected" for column in columns)
-    return FirstRows(columns, is_recognized=row_kind is not None, has_pairs=has_pairs)
+        is_listed = isinstance(suggestion.get(key), tuple) or any(name not in row for row in rows)
+        columns.append(UploadColumn(name, key, is_listed, cells))
+    has_pairs = "rejected" in roles.values() or any(classify_row(row) == PAIRS for row in parsed_rows[:1])
+    return FirstRows(columns, is_automatic=not roles, has_pairs=has_pairs)
 
 
-def _detect_row_kind(path: Path) -> str | None:
-    """Returns the kind of the first valid row, or None if the file needs `columns`."""
-    from raylm.data.formats.preference_pairs import classify_row
+def _parse_first_rows(path: Path) -> "list[ParsedRow]":
+    """Returns the first valid rows, or none if the file needs `columns`."""
     from raylm.data.sources.resolve import SourceFile
     from raylm.data.sources.rows import read_first_rows
 
     with suppress(DataError):  # the detected format leaves content unused
-        return next(
-            (classify_row(first.row) for first in read_first_rows(SourceFile(str(path)), {}) if first.row), None
-        )
-    return None
+        return [first.row for first in read_first_rows(SourceFile(str(path)), {}) if first.row]
+    return []
+
+
+def _find_suggested_role(name: str, suggestion: "Columns") -> str:
+    """Returns a column's role. Without a suggestion, none is preselected, since it would drop the other columns."""
+    keys = [key for key, names in suggestion.items() if name in ([names] if isinstance(names, str) else names)]
+    return next((key for key in [*keys, name] if suggestion and key in get_args(ColumnKey)), "")
 
 
 def _format_cell(value: JsonValue) -> str:

@@ -55,6 +55,7 @@ ROWS: list[tuple[str, dict[str, Any], ParsedRow]] = [
     ),
     ("prompt_response", {"prompt": "hi", "response": "yes"}, ParsedRow("conversation", HI)),
     ("question_answer", {"question": "hi", "answer": "yes"}, ParsedRow("conversation", HI)),
+    ("query_response", {"query": "hi", "response": "yes"}, ParsedRow("conversation", HI)),
     ("text2text", {"input": "hi", "output": "yes"}, ParsedRow("text2text", ("hi", "yes"))),
     ("text", {"text": "hi"}, ParsedRow("text", "hi")),
     ("tokens", {"input_ids": [5, 6], "labels": [-100, 6]}, ParsedRow("tokens", ([5, 6], [-100, 6]))),
@@ -280,3 +281,45 @@ def test_text_that_is_no_json_list_is_refused() -> None:
 def test_rows_without_images_are_text(images: Any) -> None:
     """Also if other rows of the dataset have images."""
     assert parse_row({"images": images, "text": "no cat"}, "auto", {}, {}) == ParsedRow("text", "no cat")
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (42, "42"),
+        (0, "0"),
+        (False, "false"),
+        ({"name": "Zoë", "role": "pilot"}, '{"name": "Zoë", "role": "pilot"}'),
+        (["Fern", "Tern"], '["Fern", "Tern"]'),
+        ([{"name": "Fern"}], '[{"name": "Fern"}]'),
+    ],
+)
+def test_a_completion_that_is_not_text_is_written_as_json(value: Any, text: str) -> None:
+    layouts: list[tuple[dict[str, Any], str]] = [
+        ({"instruction": "q", "input": ""}, "output"),
+        ({"question": "q"}, "answer"),
+        ({"query": "q"}, "response"),
+        ({"prompt": "q"}, "completion"),
+        ({"prompt": [{"role": "user", "content": "q"}]}, "completion"),
+        ({"prompt": "q", "rejected": "no"}, "chosen"),
+    ]
+    for row, key in layouts:
+        expected = parse_row({**row, key: text}, "auto", {}, {})
+        assert parse_row({**row, key: value}, "auto", {}, {}) == expected
+        assert parse_row({**row, key: value}, "auto", {}, {key: (key,)}) == expected
+    if not isinstance(value, list):
+        parsed = parse_row({"messages": [{"role": "assistant", "content": value}]}, "auto", {}, {})
+        assert parsed.fields["messages"][0]["content"] == text
+
+
+@pytest.mark.parametrize("value", [None, [{"role": "assistant", "contnet": "a"}]])
+def test_null_and_malformed_messages_are_not_written_as_json(value: Any) -> None:
+    for row in ({"instruction": "q", "output": value}, {"prompt": "q", "completion": value}):
+        with pytest.raises(RowProblem):
+            parse_row(row, "auto", {}, {})
+
+
+@pytest.mark.parametrize("history", [[["q1", "a1"]], '[["q1", "a1"]]'])
+def test_the_history_of_a_query_comes_before_it(history: Any) -> None:
+    row = parse_row({"system": "S", "query": "q2", "response": "a2", "history": history}, "auto", {}, {})
+    assert [message["content"] for message in row.fields["messages"]] == ["S", "q1", "a1", "q2", "a2"]

@@ -80,7 +80,6 @@ LAYOUTS: list[Row] = [
     {"problem": QUESTION, "solution": THOUGHT, "final_answer": ANSWER},
     {"src": QUESTION, "tgt": ANSWER},
     {"Question": QUESTION, "Complex_CoT": THOUGHT, "Response": ANSWER},
-    {"context": CONTEXT, "question": QUESTION, "answers": {"text": [ANSWER], "answer_start": [3]}},
     {"prompt": [*HISTORY, user(QUESTION)], "response": ANSWER},
     {"messages": [user(QUESTION)], "response": ANSWER},
     {**chat(QUESTION, ANSWER), "context": CONTEXT},
@@ -281,7 +280,7 @@ def test_columns_can_name_a_question_for_a_reward_function() -> None:
 
 def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
     with pytest.raises(RowProblem, match="columns"):
-        PromptParser("auto", {}, "auto", {}, None, "last").parse({"query": QUESTION, "input": None})
+        PromptParser("auto", {}, "auto", {}, None, "last").parse({"problem": QUESTION, "input": None})
 
 
 def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
@@ -335,7 +334,9 @@ def test_advice_keeps_short_parts(row: Row, tokenizer: Any, tmp_path: Path) -> N
 
 
 def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> None:
-    rows = [{"text": ANSWER, "shelf": shelf} for shelf in ("all that has no other place", "sea", "sky", "land")]
+    rows = [
+        {**chat(QUESTION, ANSWER), "shelf": shelf} for shelf in ("all that has no other place", "sea", "sky", "land")
+    ]
     assert train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
 
 

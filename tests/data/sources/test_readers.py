@@ -124,7 +124,7 @@ def test_tables_keep_text_as_it_is(tmp_path: Path) -> None:
         "has 1 values for 2 columns.",
         {"question": "y", "answer": "z"},
     ]
-    assert [row.line for row in rows] == [2, 4, 6]
+    assert [row.line for row in rows] == [2, 3, 5]
     assert _values(_read(tmp_path, "q\ta\n1\t2\n", "a.tsv")) == [{"q": "1", "a": "2"}]
     assert _read(tmp_path, "q,q\n1,2\n", "b.csv")[0].problem.startswith("two columns have the same name")
 

@@ -425,3 +425,27 @@ def test_a_preset_whose_tokens_the_tokenizer_lacks_warns(tokenizer: Any, caplog:
     assert not caplog.messages
     load_chat_template("llama3", tokenizer, "m")
     assert any("m has no token <|eot_id|>, which template llama3 uses" in text for text in caplog.messages)
+
+
+@pytest.mark.parametrize(
+    ("has_system", "check", "trained"),
+    [
+        (False, "{{ messages[0].role }}", ["At noon."]),
+        (True, "{{ messages[0].role }}", ["Hello.", "At noon."]),
+        (True, "{{ raise_exception('no user') if 'user' not in messages|map(attribute='role') }}", ["At noon."]),
+    ],
+)
+def test_a_greeting_without_a_prompt_is_only_context(
+    tokenizer: Any, has_system: bool, check: str, trained: list[str]
+) -> None:
+    system = [{"role": "system", "content": "Be kind."}] if has_system else []
+    messages = [*system, bot("Hello."), user("High tide?"), bot("At noon.")]
+    (sequence,) = _template(tokenizer, check + tokenizer.chat_template).render({"messages": messages}).sequences
+    assert "Hello." in "".join(segment.text for segment in sequence)
+    assert [segment.text for segment in sequence if segment.loss] == [f"{text}<|im_end|>" for text in trained]
+
+
+def test_a_greeting_alone_has_nothing_to_train(tokenizer: Any) -> None:
+    with pytest.raises(RowProblem, match="no assistant turn that follows a prompt") as caught:
+        _template(tokenizer).render({"messages": [bot("Hello."), user("High tide?")]})
+    assert caught.value.reason == "no_loss"

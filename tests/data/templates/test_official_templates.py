@@ -94,6 +94,8 @@ def _can_express(file: Path, chat: dict[str, Any]) -> bool:
             )
         except Exception:  # whatever a template stumbles over
             return False
+        if prompt.rstrip().endswith("<think>"):  # the model thinks, even if the template never shows it
+            text += thinking
         arguments = "Oslo" if message.get("tool_calls") else ""
         if not all(part in text for part in (message["content"], thinking, arguments)) or not prompt:
             return False
@@ -135,6 +137,20 @@ def test_an_assistant_turn_is_trained_after_the_prompt_of_a_server(file: Path, k
     assert sequences is None or trained == [
         place for place, message in enumerate(chat["messages"]) if message["role"] == "assistant"
     ]
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
+def test_a_conversation_can_open_with_the_assistant(file: Path) -> None:
+    for system in ([], [{"role": "system", "content": "Be brief."}]):
+        chat = {"messages": [*system, bot("Ahoy."), user("High tide?"), bot("At noon.")]}
+        try:
+            prompt = _prompt(file, chat, -1)
+        except Exception:  # the template itself refuses this order
+            continue
+        if "Ahoy." in prompt:
+            sequences = _sequences(file, chat)
+            assert sequences
+            assert "".join(segment.text for segment in sequences[-1]).startswith(prompt)
 
 
 WRITTEN_BY_HAND = {

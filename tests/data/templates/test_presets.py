@@ -31,14 +31,18 @@ DEEPSEEK2 = "<s>S\n\nUser: q1\n\nAssistant:[ a1</s>]User: q2\n\nAssistant:[ a2</
 DEEPSEEK3 = (
     "<s>S<｜User｜>q1<｜Assistant｜>[a1<｜end▁of▁sentence｜>]<｜User｜>q2<｜Assistant｜>[a2<｜end▁of▁sentence｜>]"
 )
+DEEPSEEK_R1 = (
+    "<s>S<｜User｜>q1<｜Assistant｜>a1<｜end▁of▁sentence｜>"
+    "<｜User｜>q2<｜Assistant｜><think>\n[\n</think>\n\na2<｜end▁of▁sentence｜>]"
+)
 GOLDEN = {
     "chatglm3": "[gMASK]sop<|system|>\n S<|user|>\n q1<|assistant|>\n[ a1<|user|>]\n q2<|assistant|>\n[ a2<|user|>]",
     "chatml": CHATML,
     "deepseek": DEEPSEEK2,
     "deepseek_v2": DEEPSEEK2,
     "deepseek_v3": DEEPSEEK3,
-    "deepseek_r1": DEEPSEEK3,
-    "deepseek_r1_distill": DEEPSEEK3,
+    "deepseek_r1": DEEPSEEK_R1,
+    "deepseek_r1_distill": DEEPSEEK_R1,
     "gemma": (
         "<s>S<start_of_turn>user\nq1<end_of_turn>\n<start_of_turn>model\n[a1<end_of_turn>]\n"
         "<start_of_turn>user\nq2<end_of_turn>\n<start_of_turn>model\n[a2<end_of_turn>]\n"
@@ -185,9 +189,9 @@ def test_tools_calls_and_results(complete: Any, name: str) -> None:
 def test_deepseek_calls_and_results(complete: Any) -> None:
     without = {"messages": ASKS["messages"]}
     assert _shown(complete, "deepseek_v3", without) == DEEPSEEK_CALLS
-    assert _shown(complete, "deepseek_r1", without) == DEEPSEEK_CALLS.replace(
-        "end｜>\n<｜tool▁output▁b", "end｜><｜tool▁output▁b"
-    )
+    last_turn_only = DEEPSEEK_CALLS.replace("[", "", 1).replace("]", "", 1)
+    expected = last_turn_only.replace("end｜>\n<｜tool▁output▁b", "end｜><｜tool▁output▁b")
+    assert _shown(complete, "deepseek_r1", without) == expected
 
 
 def test_every_preset_has_a_golden_text() -> None:
@@ -204,7 +208,11 @@ def test_thinking(complete: Any) -> None:
             ["<think>\nhm\n</think>\n\na1<|im_end|>"],
             ["<think>\nwell\n</think>\n\na2<|im_end|>"],
         ]
-    assert load_chat_template("deepseek_r1", complete, "m").render({"messages": inline}).dropped
+        for name in ("deepseek_r1", "deepseek_r1_distill"):
+            assert _shown(complete, name, {"messages": messages[:2]}) == (
+                "<s><｜User｜>q1<｜Assistant｜><think>\n[hm\n</think>\n\na1<｜end▁of▁sentence｜>]"
+            )
+            assert "hm" not in _shown(complete, name, {"messages": messages})
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def test_a_stop_string_is_not_part_of_the_answer() -> None:
     ("setting", "written", "text"),
     [
         ("qwen3", "<think>5?</think>4", "<think>5?</think>4"),
-        ("deepseek_r1", "5?</think>4", "5?</think>4"),
+        ("deepseek_r1", "5?</think>4", "<think>\n5?</think>4"),
         ("Q: {input_text} A: <ifm|think>\n", "5?</ifm|think>4", "<ifm|think>\n5?</ifm|think>4"),
         ("chatml", "<hm>5?</hm>4", "<hm>5?</hm>4"),  # the model keeps the markers of its own template
     ],

@@ -96,6 +96,17 @@ def _like_gpt_neox() -> Any:
     return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<|endoftext|>")
 
 
+def test_an_nfc_tokenizer_needs_offsets_only_for_text_that_it_changes() -> None:
+    tokenizer = _like_gpt_neox()
+    encoder = Encoder(tokenizer)
+    composed = [Segment("Caf\u00e9?\n", False), Segment("Ol\u00e9    x", True)]
+    decomposed = [Segment("Cafe\u0301?\n", False), Segment("Ole\u0301    x", True)]
+    encoder.encode([composed])
+    assert "_unprocessed" not in vars(encoder)  # the tokenizer for offsets is built on first use
+    rows = _encoded(tokenizer, decomposed, [Segment("a\n", False), Segment("b", True)], composed)
+    assert [_decoded(tokenizer, row) for row in rows] == ["Ol\u00e9    x", "b", "Ol\u00e9    x"]
+
+
 CODE = "def f(x):\n    if x:\n        return  1\n\n    return 2  \n"
 
 

@@ -108,7 +108,7 @@ NASTY: list[tuple[str, str, str]] = [
     ("an unknown role", _chat({"role": "narrator", "content": "x"}, A), "role 'narrator' is not one of"),
     ("a null question", _chat(_user(None), A), "message 0 (user) has no content"),
     ("a null answer", _chat(U, _bot(None)), "message 1 (assistant) has no content"),
-    ("a number as content", _chat(U, _bot(3)), "has a number as content"),
+    ("a number as content", _chat({**U, "content": 3}, _bot("a")), "has a number as content"),
     (
         "an image part",
         _chat(_user([{"type": "image_url", "image_url": {}}]), A),

@@ -42,6 +42,29 @@ def test_columns_and_objective_are_suggested(api: Api) -> None:
     assert "selected" not in pairs
 
 
+@pytest.mark.parametrize(
+    ("header", "roles"),
+    [("text,label", ["prompt", "response"]), ("question,answer", ["prompt", "response"]), ("text,source", ["text"])],
+)
+def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: list[str]) -> None:
+    file_id = api.upload(f"{header},,\nI lost my key.,Repair,,\n,,,\n", "a.csv")
+    rows = api.http.get(f"/views/new/rows?file={file_id}").text
+    assert re.findall(r"<option selected>(\w+)", rows) == roles
+    assert "automatic" not in rows
+
+
+@pytest.mark.parametrize(
+    ("table", "advice"),
+    [("text,label\nI lost my key.,Repair\n", "give roles"), ("prompt,response\na\n", "upload the file again")],
+)
+def test_advice_names_only_what_a_request_can_set(api: Api, table: str, advice: str) -> None:
+    request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv")}
+    error = api.http.post("/views/new/preview", json=request).text
+    assert "a.csv: row 2" in error
+    assert advice in error
+    assert not re.search("on_bad_row|`format:", error)
+
+
 def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api: Api, tmp_path: Path) -> None:
     system = "$HOME ~ {{ 7 * 7 }}\ntraining: {callbacks: [x.py:X]}\n!!python/name:os.system"
     request = {"model": api.config.models[0], "training_file": api.upload(TICKETS, "a.csv"), "columns": COLUMNS}

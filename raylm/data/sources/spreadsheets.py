@@ -1,0 +1,82 @@
+"""Reads CSV and TSV text as spreadsheets export it: with any separator, a title, and empty rows and columns."""
+
+import csv
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from typing import TextIO
+
+from raylm.data.schema import RowProblem
+
+_SAMPLE_LINES = 50
+_SAMPLE_LINE_CHARS = 2**16
+"""How much of a file determines its separator and header."""
+
+
+def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, str] | RowProblem]]:
+    """Yields the number of each non-empty row, with its cells by column name or its problem.
+
+    Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row. Raises RowProblem
+    if the file can't be parsed.
+    """
+    first_lines = list(islice(text, _SAMPLE_LINES))
+    separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
+    num_titles = _count_titles(_parse_sample(first_lines, separator))
+    reader = csv.reader(chain(first_lines, text), delimiter=separator, strict=True)
+    rows = ((number, cells) for number, cells in enumerate(reader, 1) if _find_filled(cells))
+    try:
+        _, header = next(islice(rows, num_titles, None), (0, []))
+        _check_header(header)
+        for number, cells in rows:
+            yield number, _name_cells(cells, header)
+    except csv.Error as error:
+        raise RowProblem(f"line {reader.line_num}: {error}.") from None
+
+
+def _parse_sample(lines: Sequence[str], separator: str) -> list[list[str]]:
+    reader = csv.reader((line[:_SAMPLE_LINE_CHARS] for line in lines), delimiter=separator)
+    return [cells for cells in reader if _find_filled(cells)]
+
+
+def _rate_sample(rows: Sequence[list[str]]) -> tuple[int, int]:
+    """Returns how well a separator fits: the number of rows as wide as the header, and that width."""
+    width = len(rows[_count_titles(rows)]) if rows else 0
+    if width < 2:
+        return 0, 0
+    return sum(len(cells) == width for cells in rows), width
+
+
+def _count_titles(rows: Sequence[list[str]]) -> int:
+    """Returns the number of single-cell rows above the header of a table with several columns."""
+    filled = [_find_filled(cells) for cells in rows]
+    wide_rows = [position for position, columns in enumerate(filled) if len(columns) > 1]
+    if len(wide_rows) < max(2, len(rows) / 2):
+        return 0
+    header = wide_rows[0]
+    first_cell = rows[0][filled[0][0]]
+    is_column_name = first_cell.isidentifier() and first_cell.islower()
+    follows_index = filled[0] == [1] and filled[header] == [0, 1]  # pandas leaves its index column unnamed
+    return 0 if is_column_name or follows_index else header
+
+
+def _find_filled(cells: Sequence[str]) -> list[int]:
+    return [position for position, cell in enumerate(cells) if cell.strip()]
+
+
+def _check_header(header: Sequence[str]) -> None:
+    for name, count in Counter(header).items():
+        if count > 1 and name.strip():
+            raise RowProblem(f"two columns have the same name, {name!r}.", "Rename one.")
+
+
+def _name_cells(cells: Sequence[str], header: Sequence[str]) -> dict[str, str] | RowProblem:
+    """Returns a row's cells by column name. A value in an unnamed column gets the name that pandas would give it."""
+    if len(cells) > len(header) or _find_filled(header[len(cells) :]):
+        return RowProblem(f"has {len(cells)} values for {len(header)} columns.")
+    row = {}
+    for position, (name, cell) in enumerate(zip(header, cells, strict=False)):
+        if name.strip():
+            row[name] = cell
+        elif cell.strip():
+            row[f"Unnamed: {position}"] = cell
+    return row

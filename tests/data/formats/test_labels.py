@@ -1,0 +1,86 @@
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.data.formats.content import NO_REWARDS
+from raylm.errors import DataError
+from tests.data.sources.test_advice import QUESTION, Row, advice_for, name_of, train_on, write
+
+OPTIONS = ["lead", "granite", "cork", "gold"]
+
+
+@pytest.mark.parametrize(
+    ("row", "label"),
+    [
+        ({"text": QUESTION, "category": "card_arrival"}, "card_arrival"),
+        ({"text": QUESTION, "label": "tide"}, "tide"),
+        ({"label": 0, "text": "Hi"}, "0"),
+        ({"Abteilung": "Hafen", "text": QUESTION}, "Hafen"),
+        ({"text": QUESTION, "is_spam": 1}, "1"),
+        ({"text": QUESTION, "score": 4}, "4"),
+        ({"text": QUESTION, "labels": ["sea", "time"]}, '["sea", "time"]'),
+        ({"id": 7, "text": QUESTION, "label": 3, "label_text": "sea"}, "sea"),
+        ({"review": QUESTION, "rating": 5}, "5"),
+    ],
+)
+def test_labels_stop_a_run_and_are_trained_with_the_advice(
+    row: Row, label: str, tokenizer: Any, tmp_path: Path
+) -> None:
+    for name in ("a.jsonl", "a.csv"):
+        (rendered,) = train_on(advice_for(write(tmp_path / name, [row]), tokenizer), tokenizer)
+        assert rendered.endswith(f"{row.get('text', QUESTION)}<|im_end|>\n<|im_start|>assistant\n{label}<|im_end|>\n")
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        {"doc_id": 7},
+        {"": 0},
+        {"__index_level_0__": 0},
+        {"source": "wiki"},
+        {"title": "Tides"},
+        {"meta": {"set": "web"}},
+        {"crawled": "2026-01-02"},
+        {"id": 7, "quality_score": 0.93},
+        {"url": "", "category": "sea"},
+    ],
+    ids=name_of,
+)
+def test_plain_text_with_metadata_needs_no_setting(metadata: Row, tokenizer: Any, tmp_path: Path) -> None:
+    for name in ("a.jsonl", "a.csv"):
+        assert train_on(write(tmp_path / name, [{**metadata, "text": QUESTION}]), tokenizer) == [
+            f"{QUESTION}<|im_end|>"
+        ]
+
+
+def test_prompts_do_not_need_their_labels(tokenizer: Any, tmp_path: Path) -> None:
+    (prompt,) = train_on(write(tmp_path / "a.csv", [{"text": QUESTION, "category": "sea"}]), tokenizer, NO_REWARDS)
+    assert "sea" not in prompt
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"choices": OPTIONS, "answer": "C"},
+        {"choices": OPTIONS, "answer": 2},
+        {"options": "|".join(OPTIONS), "response": "The answer is (C)."},
+        {**dict(zip("ABCD", OPTIONS, strict=True)), "answer": "C"},
+        {"option_1": "lead", "option_2": "cork", "answer": "2"},
+        {"answers": {"text": ["cork"], "answer_start": [3]}},
+    ],
+    ids=name_of,
+)
+def test_no_mapping_is_suggested_that_spoils_the_answers(columns: Row, tokenizer: Any, tmp_path: Path) -> None:
+    for name in ("a.jsonl", "a.csv"):
+        with pytest.raises(DataError, match="or convert the rows"):
+            train_on(write(tmp_path / name, [{"question": "Which one floats?", **columns}]), tokenizer)
+
+
+@pytest.mark.parametrize(
+    ("choices", "answer"), [(OPTIONS, "cork"), (["A. lead", "B. cork"], "B"), ({"A": "lead", "B": "cork"}, "B")]
+)
+def test_options_that_show_the_answer_get_a_mapping(choices: Any, answer: str, tokenizer: Any, tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", [{"question": "Which one floats?", "choices": choices, "answer": answer}])
+    (rendered,) = train_on(advice_for(path, tokenizer), tokenizer)
+    assert rendered.count(answer) == 2
