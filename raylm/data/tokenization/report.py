@@ -37,7 +37,9 @@ _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncat
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
-_STORED_HEAD = ("file", "index", "line", "first", "value")
+CONTENT_COLUMNS = ["file", "index", "line", "omitted", "content_columns"]
+"""The columns of HEAD_SCHEMA that reveal unused content."""
+_STORED_HEAD = ("file", "index", "line", "whole", "first", "value")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
@@ -364,7 +366,7 @@ def _find_unused_content(
     if not names:
         return ()
     counters: dict[int, ContentCounter] = {}
-    for batch in rows.select(["file", "index", "line", "omitted", "content_columns"]).to_batches(max_chunksize=2**16):
+    for batch in rows.select(CONTENT_COLUMNS).to_batches(max_chunksize=2**16):
         for row in batch.to_pylist():
             if row["file"] not in counters:
                 counters[row["file"]] = ContentCounter(files[row["file"]], prompts)
