@@ -18,7 +18,7 @@ _LABEL_WORDS = (
     "label labels class classes category categories intent sentiment emotion topic topics subject type kind genre "
     "tag tags rating stars score level difficulty status"
 )
-_ROW_ID = re.compile(r"(^|[\W_])(id|uid|uuid|idx|index|no|nr|number|row|split)([\W_]|$)|^#$|^Unnamed: 0$", re.I)
+_ROW_ID = re.compile(r"(^|[\W_])(id|uid|uuid|idx|index|no|nr|number|row|split)([\W_]|$)|^#?$|^Unnamed: 0$", re.I)
 _DOCUMENT_WORDS = "heading headline chapter book doc chunk line words chars size repo site filepath"
 """Last words in the names of columns that describe a document, besides the usual metadata."""
 _NO_LABEL = re.compile(r"\d+[-./:]\d|\w+://")

@@ -1,6 +1,5 @@
 import json
 from collections import Counter
-from dataclasses import replace
 from functools import reduce
 from itertools import pairwise
 from pathlib import Path
