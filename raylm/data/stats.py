@@ -18,6 +18,7 @@ from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import list_files
+from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.report import RejectedRow, make_table
 from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
@@ -25,6 +26,7 @@ from raylm.errors import RaylmError
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
+_SOURCE_COLUMNS = ("path", "rows", "used", "tokens", "dropped_tokens")
 
 
 def compute_data_stats(
@@ -53,7 +55,9 @@ def compute_data_stats(
     Raises DataError and ModelError.
     """
     files = list_files(config.train)
-    row_tokenizer = build_row_tokenizer(files, config, source)
+    tokenizer = source.load()
+    warn_about_unknown_variables(config.template, tokenizer, source.name, config.chat_template_kwargs)
+    row_tokenizer = build_row_tokenizer(files, config, source, tokenizer)
     heads = [
         row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names) for raw in read_files(range(len(files)), files, config)
     ]
@@ -136,7 +140,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
             f"duplicates   {stats['duplicates']:,}",
         ]
     titles = {
-        "sources": "datasets (rows, used rows, tokens)",
+        "sources": "datasets (rows, used rows, tokens, dropped tokens)",
         "longest": "longest rows (tokens)",
         "duplicate_examples": "duplicates (and the first row with the same tokens)",
     }
@@ -144,7 +148,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
         if rows := stats.get(key):
             lines += ["", title]
             for row in rows:
-                cells = row.values() if isinstance(row, dict) else row
+                cells = [row[name] for name in _SOURCE_COLUMNS] if isinstance(row, dict) else row
                 lines.append("  " + "  ".join(map(str, cells)))
     for name, summary in stats.get("near_duplicates", {}).items():
         original = "an earlier row" if name == TRAIN else "a training row"

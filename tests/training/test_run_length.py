@@ -42,7 +42,7 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
 ) -> None:
     """Three windows, so an epoch has 18 steps."""
     config = make_config(Path("m"), Path("r"), f"training.num_epochs={num_epochs}", f"training.max_steps={max_steps}")
-    order = estimate_order(config, TABLE, num_windows=3, scale=3)
+    order = estimate_order(config, TABLE, num_windows=3)
     assert (order is not None) == is_estimated
     if order is None:
         counter = StepCounter(config, TABLE)

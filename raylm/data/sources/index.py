@@ -34,6 +34,7 @@ from raylm.data.sources.pieces import (
     scan_range,
 )
 from raylm.data.sources.raw_tables import RAW_SCHEMA, make_row_keys, select_rows
+from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, stream_values
 from raylm.errors import DataError
@@ -48,7 +49,7 @@ from raylm.utils.filesystem import (
 
 READ_THREADS = 8
 """Number of files or pieces that are read at once, which hides the latency of object storage."""
-_VERSION = 3
+_VERSION = 4
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -196,7 +197,8 @@ class PieceSource:
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
-        if self.config.max_rows or self.config.sample < 1 or not _is_plain_json_lines(files[0].path):
+        skips_rows = self.config.max_rows or self.config.sample < 1 or files[0].options != ReadOptions()
+        if skips_rows or not _is_plain_json_lines(files[0].path):
             return [_IndexTask(group, size / self.config.piece_bytes)]
         piece_bytes = self.config.max_piece_bytes
         step = self.config.piece_bytes * _PIECES_PER_SCAN // piece_bytes * piece_bytes

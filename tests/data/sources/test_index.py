@@ -16,6 +16,7 @@ from raylm.data.sources.readers import read_rows
 from raylm.errors import DataError
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import make_piece_source, make_texts, write_rows
+from tests.fake_hub import FakeHub
 
 Row = tuple[int, int, int, str | None, str]
 """File, index, line, text and format."""
@@ -163,17 +164,21 @@ def test_a_file_that_cannot_be_read_is_an_error(tmp_path: Path, name: str, conte
             source.list_pieces()
 
 
-def test_a_hub_dataset_is_cached_by_its_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from huggingface_hub import DatasetInfo, HfApi
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "a.csv"])
+def test_pieces_have_only_the_rows_of_a_slice(hub: FakeHub, tmp_path: Path, name: str) -> None:
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "rows" / name).write_bytes(FORMATS[name][0])
+    hub.commit({name: FORMATS[name][0]})
+    for path in (str(tmp_path / "rows"), "hf://org/rows"):
+        for split, rows in (("train[3:17]", slice(3, 17)), ("train[50%:]", slice(10, 20))):
+            source = make_piece_source(tmp_path, {"path": path, "split": split})
+            pieces = source.list_pieces()
+            assert _read(source, pieces) == _read_plainly(source)[rows]
+            assert any(piece.is_copy for piece in pieces) == (name != "a.parquet")
 
-    def compute_key(**options: str) -> str:
-        return make_piece_source(tmp_path, {"path": "hf://a/b", **options})._compute_key((0,))
 
-    assert compute_key() == compute_key(revision="main") == "", "tests do not reach the hub"
-    assert compute_key(revision="a" * 40) != compute_key(revision="a" * 40, split="test")
-    commits = ["a" * 40]
-    monkeypatch.setattr(HfApi, "dataset_info", lambda _, name, **__: DatasetInfo(id=name, sha=commits[-1]))
-    before = compute_key(revision="main")
-    assert compute_key(revision="main") == before != ""
-    commits.append("b" * 40)
-    assert compute_key(revision="main") != before
+def test_a_new_commit_on_the_hub_is_not_read_from_the_cache(hub: FakeHub, tmp_path: Path) -> None:
+    for text in ('{"text": "old"}', '{"text": "new"}'):
+        hub.commit({"train.jsonl": text.encode()})
+        source = make_piece_source(tmp_path, "hf://org/rows")
+        assert _read(source, source.list_pieces()) == [(0, 0, 1, text, "")]

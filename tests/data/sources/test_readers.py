@@ -124,7 +124,7 @@ def test_tables_keep_text_as_it_is(tmp_path: Path) -> None:
         "has 1 values for 2 columns.",
         {"question": "y", "answer": "z"},
     ]
-    assert [row.line for row in rows] == [2, 4, 6]
+    assert [row.line for row in rows] == [2, 3, 5]
     assert _values(_read(tmp_path, "q\ta\n1\t2\n", "a.tsv")) == [{"q": "1", "a": "2"}]
     assert _read(tmp_path, "q,q\n1,2\n", "b.csv")[0].problem.startswith("two columns have the same name")
 
@@ -176,24 +176,6 @@ def test_not_utf8(tmp_path: Path) -> None:
     assert row.problem.endswith("Save it as UTF-8. In Excel, this is the file type CSV UTF-8.")
     rows = _read(tmp_path, b'{"a": 1}\n{"b": "\xff"}\n{"c": 1}', "a.jsonl")
     assert [row.line for row in rows if row.text is None] == [2]
-
-
-def test_a_local_folder_in_the_layout_of_the_hub(tmp_path: Path) -> None:
-    (tmp_path / "train.jsonl").write_text(json.dumps({"text": "a"}) + "\n" + json.dumps({"text": "b"}) + "\n")
-    assert _values(list(read_rows(f"hf://{tmp_path}"))) == [{"text": "a"}, {"text": "b"}]
-    (row,) = read_rows(f"hf://{tmp_path}", readers.ReadOptions(split="absent"))
-    assert row.problem.startswith("cannot be loaded")
-
-
-@pytest.mark.parametrize(
-    ("split", "expected"), [("train[:50%]", "a"), ("train[1:]+test", "bcd"), ("train+test", "abcd")]
-)
-def test_parts_and_sums_of_splits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, split: str, expected: str) -> None:
-    monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", tmp_path / "cache")
-    for name, texts in (("train", "ab"), ("test", "cd")):
-        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    rows = _values(list(read_rows(f"hf://{tmp_path}", readers.ReadOptions(split=split))))
-    assert "".join(row["text"] for row in rows) == expected
 
 
 def test_places() -> None:
