@@ -64,7 +64,11 @@ def train_step(
     Raises TrainingError if the loss or the gradient is not finite; the weights are then not updated.
     """
     objective = strategy.module.objective
-    counts = [(batch.num_tokens, batch.loss_tokens, objective.count(batch)) for batch in micro_batches]
+    # A batch without labels is only a filler. Counting its token would make the total depend on the number of ranks.
+    counts = [
+        (batch.num_tokens if batch.loss_tokens else 0, batch.loss_tokens, objective.count(batch))
+        for batch in micro_batches
+    ]
     totals = strategy.sum_numbers([sum(column) for column in zip(*counts, strict=True)])
     # In online RL, a step has no units if all rollouts of each prompt have the same reward. Its gradient is 0.
     units = totals[2].clamp(min=1)

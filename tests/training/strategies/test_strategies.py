@@ -270,7 +270,9 @@ def test_a_step_can_be_too_small_for_the_workers_and_the_micro_batch(
     )
     lines = pool.run(2, train_rank, config, ROWS)[0]
     whole = make_config(tiny_model_dir, tmp_path / "whole", *options)
-    _assert_same_run(tmp_path, lines, tmp_path / "whole", run_in_process(whole, ROWS))
+    expected = run_in_process(whole, ROWS)
+    _assert_same_run(tmp_path, lines, tmp_path / "whole", expected)
+    assert [line.get("train/tokens") for line in lines] == [line.get("train/tokens") for line in expected]
 
 
 DROPOUT = ["lora", "lora.dropout=0.1"]
