@@ -104,7 +104,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
     data: EvalSources = ()
     """Datasets in any format that `data.train` accepts, for the loss on their assistant turns. Default without tasks:
-    `data.eval` of the run, if the model is a run directory."""
+    the run's `data.eval` or held-out rows, with its data settings, if the model is a run directory."""
     sample_completions: int = Field(default=10, ge=0)
     """Number of rows of each dataset for which the model also generates a short completion, for the report."""
     rewards: RewardSources = ()
@@ -119,8 +119,8 @@ class EvaluateConfig(ActorPlacementConfig):
     """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
     tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
     find_near_duplicates: bool = True
-    """If a model is a run, read its training data again, and also report results without the rows that nearly repeat a
-    training row."""
+    """If a model is a run, read its training data again to report near duplicates, and to leave the rows that it was
+    trained on out of a comparison."""
     limit: int | None = Field(default=None, ge=1)
     """Maximum number of rows per task or dataset. They are spread evenly over the file."""
     output: Location = "runs/evals"
@@ -136,6 +136,10 @@ class EvaluateConfig(ActorPlacementConfig):
     """Variables of the chat template, such as {enable_thinking: false}. A server gets them with each request."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
+    loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
+    """Tokens of a conversation that count toward its loss, as `data.loss_on`."""
+    allow_special_tokens: bool = False
+    """For losses, turn the names of control tokens in messages into control tokens, as `data.allow_special_tokens`."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum number of tokens of a row. Longer ones are counted and not scored. Default: the longest that the
     model or its server accepts."""

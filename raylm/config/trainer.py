@@ -341,11 +341,15 @@ class CheckpointConfig(BaseConfig):
         """Whether one of the three intervals is set."""
         return bool(self.interval_steps or self.saves_per_epoch or self.interval_minutes)
 
+    @property
+    def is_maximized(self) -> bool:
+        """Whether a higher value of `metric` is better."""
+        return (self.mode or infer_metric_mode(self.metric)) == "max"
+
     def compute_score(self, metrics: Mapping[str, float]) -> float | None:
         """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""
         value = metrics.get(self.metric)
-        is_maximized = (self.mode or infer_metric_mode(self.metric)) == "max"
-        return -value if value is not None and is_maximized else value
+        return -value if value is not None and self.is_maximized else value
 
 
 class ExportConfig(BaseConfig):

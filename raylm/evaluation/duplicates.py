@@ -1,5 +1,7 @@
 """The results of an evaluation without the rows that nearly repeat a training row, which flatter a model.
 
+These results are only reported, because different questions about one document also look like near duplicates.
+
 The near duplicates of a run are stored next to its results, so `--compare` needs neither the run nor its data. Each
 entry has the digest of the results that it belongs to.
 """
@@ -15,11 +17,12 @@ from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.report import Results, TaskResult, summarize_results
 from raylm.evaluation.statistics import MIN_ROWS
 from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
-from raylm.evaluation.verdicts import Check, decide_check
 from raylm.runs.run_dir import RunDir
 from raylm.utils.files import write_atomically
 
 DUPLICATES_FILE = "near-duplicates.json"
+
+DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +34,7 @@ class DuplicateReport:
     too_few: task -> number of its other rows, if they are too few for a result.
     """
 
-    rows: dict[str, dict[str, NearDuplicates]]
+    rows: DuplicatesByTask
     results: list[TaskResult]
     too_few: dict[str, int]
 
@@ -57,19 +60,7 @@ class DuplicateReport:
                 lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")
                 if with_examples:
                     lines += [line for example in duplicates.examples for line in example.format_lines()]
-        return lines + self._explain_too_few()
-
-    def tighten(self, check: Check) -> Check:
-        """Returns the result of `--fail-if worse` with and without the near duplicates. check: that on all rows."""
-        results = self.labeled_results
-        failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
-        doubts = [f"{result.task}: no verdict" for result in results if result.verdict == "cannot tell"]
-        if check.outcome == "fails":
-            return decide_check([*check.reasons, *failures], [])
-        return decide_check(failures, list(dict.fromkeys([*check.reasons, *doubts, *self._explain_too_few()])))
-
-    def _explain_too_few(self) -> list[str]:
-        return [
+        return lines + [
             f"{task}: too few rows remain for a result without near duplicates ({count})"
             for task, count in self.too_few.items()
         ]
@@ -98,29 +89,36 @@ def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, Evaluat
         write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
 
 
-def summarize_without_duplicates(
-    folders: Mapping[str, Path], models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
-) -> DuplicateReport:
-    """Returns the stored near duplicates, and the results on the other rows.
+def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Results]) -> DuplicatesByTask:
+    """Returns `DuplicateReport.rows`. folders, models: name -> the folder with its results, and these results."""
+    rows: DuplicatesByTask = {}
+    for model, folder in folders.items():
+        for task, entry in _read_stored(folder).items():
+            if all(task in results for results in models.values()):
+                rows.setdefault(task, {})[model] = entry.duplicates
+    return rows
 
-    folders, models: name -> the folder with its results, and these results.
-    results: those on all rows, from `summarize_results(models, metrics)`.
-    """
-    stored = {model: _read_stored(folder) for model, folder in folders.items()}
-    rows = {}
+
+def collect_trained_ids(rows: DuplicatesByTask) -> dict[str, set[int]]:
+    """Returns, for each task, the ids of the rows that either model was trained on."""
+    return {task: {row for found in models.values() for row in found.exact_ids} for task, models in rows.items()}
+
+
+def summarize_without_duplicates(
+    rows: DuplicatesByTask, models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
+) -> DuplicateReport:
+    """Returns the near duplicates, and the results on the other rows. results: those with the near duplicates."""
     too_few = {}
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}
-    for task in dict.fromkeys(result.task for result in results):
-        if by_model := {model: entries[task].duplicates for model, entries in stored.items() if task in entries}:
-            rows[task] = by_model
+    for task, num_rows in {result.task: result.rows for result in results}.items():
         scored = [{line["id"] for line in lines[task] if "error" not in line} for lines in models.values()]
         common = set.intersection(*scored)
-        kept = common.difference(*(duplicates.ids for duplicates in by_model.values()))
-        if kept != common and len(kept) < MIN_ROWS:
+        kept = common.difference(*(found.ids + found.exact_ids for found in rows.get(task, {}).values()))
+        if len(kept) < min(num_rows, MIN_ROWS):
             too_few[task] = len(kept)
             continue
-        if kept != common:
+        if len(kept) < num_rows:
             reduced_tasks.add(task)
         for model, lines in models.items():  # all tasks, because p-values are corrected for their number
             remaining[model] = {**remaining[model], task: [line for line in lines[task] if line["id"] in kept]}

@@ -6,14 +6,24 @@ from typing import Any
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.cache import compute_key
+from raylm.data.duplicates.texts import read_row_text
 from raylm.data.prompts import warn_about_unused_content
+from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, DataError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.generative import check_task_rewards
 from raylm.evaluation.harness import read_task
-from raylm.evaluation.tasks import build_dataset_questions, check_tests_can_fail, load_tasks, read_source_rows
+from raylm.evaluation.tasks import (
+    SourceRow,
+    build_dataset_questions,
+    check_tests_can_fail,
+    load_tasks,
+    read_source_rows,
+)
+from raylm.models.tokenizer import load_tokenizer
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,13 +31,15 @@ class Job:
     """A task or dataset to evaluate.
 
     rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
-    task: None for a dataset.
+    task: None for a dataset without rewards.
+    source_rows: the rows of a dataset, whose `file` is an index into `files`. Empty for a task.
     """
 
     name: str
     files: Sequence[SourceFile]
     rows: Sequence[Any]
     task: TaskConfig | None = None
+    source_rows: Sequence[SourceRow] = ()
 
     @property
     def is_generative(self) -> bool:
@@ -56,20 +68,22 @@ def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
     for source in config.data:
         files = list_files([source], "the setting data")
         if config.rewards:
-            dataset_questions = build_dataset_questions(config, files, read_source_rows(files, config.limit))
+            source_rows = read_source_rows(files, config.limit)
+            dataset_questions = build_dataset_questions(config, files, source_rows)
             reward_task = TaskConfig(
                 data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
             )
-            jobs.append(Job(source.metric_name, files, dataset_questions, reward_task))
+            jobs.append(Job(source.metric_name, files, dataset_questions, reward_task, source_rows))
             continue
         check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
+        source_rows = read_source_rows(files, config.limit)
         # The tokenizer of the rows knows the files of all datasets.
-        rows = [replace(row, file=row.file + num_files) for row in read_source_rows(files, config.limit)]
+        rows = [replace(row, file=row.file + num_files) for row in source_rows]
         num_samples = min(config.sample_completions, len(rows))
         for index in (number * len(rows) // num_samples for number in range(num_samples)):
             rows[index] = replace(rows[index], is_sampled=True)
         num_files += len(files)
-        jobs.append(Job(source.metric_name, files, rows))
+        jobs.append(Job(source.metric_name, files, rows, source_rows=source_rows))
     return jobs
 
 
@@ -85,3 +99,36 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
     for name in names:
         if names.count(name) > 1:
             raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")
+
+
+def digest_rows(job: Job, folders: Sequence[str]) -> dict[int, str]:
+    """Returns a digest of each row by its id. Two results are compared only if they have the same digest.
+
+    folders: those with the models' tokenizers. A pretokenized row is identified by the tokens that its ids stand for.
+    Raises DataError if they differ between the models.
+    """
+    if not job.source_rows:
+        return {question.id: question.digest for question in job.rows}
+    digests = {}
+    vocabularies: list[dict[str, str]] = []
+    for row in job.source_rows:
+        file = job.files[row.file]
+        text = read_row_text(row.raw, file, {})
+        readings = set()
+        if text and text.is_tokens:
+            vocabularies = vocabularies or [_load_vocabulary(folder) for folder in folders]
+            ids = f"{text.prompt} {text.completion}".split()
+            readings = {tuple(map(vocabulary.get, ids)) for vocabulary in vocabularies}
+        if len(readings) > 1:
+            raise DataError(
+                format_position(file.path, row.raw.index, row.raw.line),
+                "is pretokenized, and the two models' tokenizers read its ids as different text.",
+                "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
+            )
+        digests[row.number] = compute_key(row.raw.text, file.columns, *readings)
+    return digests
+
+
+def _load_vocabulary(folder: str) -> dict[str, str]:
+    """Returns the token for each id, which is written as in `RowText`."""
+    return {str(token_id): token for token, token_id in load_tokenizer(folder).get_vocab().items()}

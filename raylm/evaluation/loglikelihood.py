@@ -14,6 +14,7 @@ import numpy as np
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.packing import pack_best_fit
+from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
@@ -55,6 +56,8 @@ class LoglikelihoodScorer(ABC):
         import pyarrow as pa
 
         from raylm.data.sources.raw_tables import build_raw_table
+        from raylm.data.templates.chat import DROPPED_THINKING
+        from raylm.data.tokenization.row_tokenizer import OMITTED_TURNS
         from raylm.models.greedy import build_samples, split_last_turn
 
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
@@ -62,6 +65,7 @@ class LoglikelihoodScorer(ABC):
         lines = {row.number: _start_line(row) for row in rows}
         sampled_ids = {row.number for row in rows if row.is_sampled}
         sample_turns = {}
+        ids_by_row: dict[int, list[int]] = {}
         groups = []
         group_lines = []
         for sequence in sequences:
@@ -70,11 +74,16 @@ class LoglikelihoodScorer(ABC):
             if problem:
                 line |= {"error": problem, "error_kind": sequence["reason"] or "malformed"}
                 continue
+            omitted = sequence["omitted"] or ()
+            if OMITTED_TURNS in omitted:  # a model with a longer context would be scored on more of the row
+                line |= {"error": f"has turns beyond max_seq_len={self._max_seq_len}.", "error_kind": "too_long"}
+            if any(part.startswith(DROPPED_THINKING) for part in omitted):
+                line["drops_thinking"] = True
             ids = np.array(sequence["input_ids"], np.int32)
             mask = np.array(sequence["loss_mask"], bool)
             tokens = TokenSequence(ids, mask, tuple(sequence["images"] or ()))
             scored_ids = tokens.input_ids[tokens.loss_mask]
-            line["tokens"] += len(scored_ids)
+            ids_by_row.setdefault(line["id"], []).extend(scored_ids.tolist())
             line["bytes"] += len(self._tokenizer.decode(scored_ids, skip_special_tokens=True).encode())
             groups.append([tokens])
             group_lines.append(line)
@@ -83,6 +92,8 @@ class LoglikelihoodScorer(ABC):
                 sample_turns[line["id"]] = parts
         for line, (likelihood,) in zip(group_lines, self._compute_likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
+        for number, row_ids in ids_by_row.items():
+            lines[number] |= self._describe_tokens(row_ids)
         samples = build_samples(self._generate, self._tokenizer, sample_turns.values(), self._completion_reader.show)
         for number, sample in zip(sample_turns, samples, strict=True):
             lines[number] |= {
@@ -102,8 +113,8 @@ class LoglikelihoodScorer(ABC):
             if problem := self._check_length(pairs):
                 lines.append({"id": question.id, "error": problem, "error_kind": "too_long"})
                 continue
-            num_tokens = len(pairs[question.expected][1])
-            lines.append({**_choose_answer(task, question, next(scores)), "tokens": num_tokens})
+            _, scored_ids = pairs[question.expected]
+            lines.append(_choose_answer(task, question, next(scores)) | self._describe_tokens(scored_ids.tolist()))
         return lines
 
     @abstractmethod
@@ -141,6 +152,8 @@ class LoglikelihoodScorer(ABC):
             chat_template_kwargs=config.chat_template_kwargs,
             role_map=config.role_map,
             system=config.system,
+            loss_on=config.loss_on,
+            allow_special_tokens=config.allow_special_tokens,
             max_seq_len=self._max_seq_len,
         )
         self._row_tokenizer = build_row_tokenizer(self._files, data, source, self._tokenizer, text_only=text_only)
@@ -169,6 +182,10 @@ class LoglikelihoodScorer(ABC):
             boundary = min(len(prompt_ids), len(all_ids) - 1)  # the completion can merge with the prompt's last token
             pairs.append((np.array(prompt_ids[:boundary], np.int32), np.array(all_ids[boundary:], np.int32)))
         return pairs
+
+    def _describe_tokens(self, ids: list[int]) -> Line:
+        """Returns the number of scored tokens, and a digest that shows whether another model has the same ones."""
+        return {"tokens": len(ids), "token_digest": compute_key(ids, self._tokenizer.convert_ids_to_tokens(ids))}
 
     def _check_length(self, pairs: Sequence[tuple[np.ndarray, np.ndarray]]) -> str | None:
         longest = max(len(prompt_ids) + len(completion_ids) for prompt_ids, completion_ids in pairs)

@@ -3,9 +3,10 @@
 import json
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import MappingProxyType
 from typing import Literal
 
 from raylm.errors import DataError
@@ -20,7 +21,7 @@ from raylm.evaluation.statistics import (
     estimate_metric,
 )
 from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_check, decide_verdict, group_unused
-from raylm.utils.formatting import align_columns, join_names
+from raylm.utils.formatting import align_columns, format_count, join_names
 
 Results = Mapping[str, Sequence[Line]]
 """Task -> the result of each row."""
@@ -40,14 +41,15 @@ _LINE_CHARS = 100
 class TaskResult:
     """A metric of a task for one or two models.
 
-    rows: number of rows that all models have scored.
-    skipped: number of other rows.
+    rows: number of rows behind the scores. All models have scored them.
+    skipped: number of rows that a model has not scored.
     notes: model -> problem -> number of rows, such as those that are too long.
     scores: model -> value, the new model last.
     chance: accuracy without reading the questions.
     difference: new minus old; None for one model.
     verdict: better, worse, within noise, or cannot tell; empty for one model.
-    is_comparable: False for a loss per token if the models have different tokens.
+    problem: why the two scores can't be compared; empty if they can.
+    trained: number of rows that were left out of a comparison because a model was trained on them.
     gained, lost: ids of the rows that only the new or only the old model answers correctly.
     """
 
@@ -60,7 +62,8 @@ class TaskResult:
     chance: float | None = None
     difference: Difference | None = None
     verdict: Verdict | Literal[""] = ""
-    is_comparable: bool = True
+    problem: str = ""
+    trained: int = 0
     gained: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
 
@@ -91,11 +94,16 @@ def _read_lines(file: Path) -> list[Line]:
     return lines
 
 
-def summarize_results(models: Mapping[str, Results], metrics: Sequence[str] = ()) -> list[TaskResult]:
+def summarize_results(
+    models: Mapping[str, Results],
+    metrics: Sequence[str] = (),
+    trained_ids: Mapping[str, Collection[int]] = MappingProxyType({}),
+) -> list[TaskResult]:
     """Returns the metrics of each task, and the difference between two models. Raises DataError.
 
     models: name -> results, the new model last.
     metrics: names of metrics; by default those that fit the task.
+    trained_ids: task -> the rows that a model was trained on. They would favor it, so a comparison leaves them out.
     """
     first, *others = models.values()
     tasks = [task for task in first if all(task in results for results in others)]
@@ -103,7 +111,8 @@ def summarize_results(models: Mapping[str, Results], metrics: Sequence[str] = ()
         raise DataError(" and ".join(models), "have no task in common.", "Evaluate both models on the same tasks.")
     results: list[TaskResult] = []
     for task in tasks:
-        results += _summarize_task(task, {name: lines[task] for name, lines in models.items()}, metrics)
+        trained = trained_ids.get(task, ()) if others else ()
+        results += _summarize_task(task, {name: lines[task] for name, lines in models.items()}, metrics, trained)
     return _add_verdicts(results)
 
 
@@ -133,25 +142,30 @@ def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
     """Returns the reasons for the verdicts `cannot tell`."""
     reasons = []
     for result in results:
-        if not result.is_comparable:
-            reasons.append(f"{result.task}: {result.metric} of different tokens is not comparable, but nll_per_byte is")
+        if result.problem:
+            reasons.append(f"{result.task}: {result.problem}")
         elif result.verdict == "cannot tell":
             reasons.append(f"{result.task}: too few rows for a verdict ({result.rows})")
     return list(dict.fromkeys(reasons))
 
 
-def _summarize_task(task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str]) -> list[TaskResult]:
+def _summarize_task(
+    task: str, models: Mapping[str, Sequence[Line]], metrics: Sequence[str], trained_ids: Collection[int]
+) -> list[TaskResult]:
     scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
     if not common:
         errors = (str(line["error"]) for lines in models.values() for line in lines if "error" in line)
         reason = next(errors, "the models have no row in common.")
         raise DataError(f"task {task}", f"no row could be scored: {reason}")
-    aligned = [[lines[row] for row in common] for lines in scored]
+    unseen = [row for row in common if row not in trained_ids]
+    ids = unseen or common
+    aligned = _share_byte_counts([[lines[row] for row in ids] for lines in scored])
     old = aligned[0]
     new = aligned[-1]
-    if [line["question"] for line in old] != [line["question"] for line in new]:
-        raise DataError(f"task {task}", "has different questions in both results.", "Evaluate both models again.")
+    if not _have_same(old, new, "question", "row_digest"):
+        remedy = "Evaluate both models on the same data. Pretokenized rows also need the same tokenizer."
+        raise DataError(f"task {task}", "has different questions in both results.", remedy)
     names = _select_metrics(old, new, metrics)
     if not names:
         raise DataError(f"task {task}", "has no metric in common in both results.", "Evaluate both models again.")
@@ -161,22 +175,39 @@ def _summarize_task(task: str, models: Mapping[str, Sequence[Line]], metrics: Se
         result = TaskResult(
             task=task,
             metric=name,
-            rows=len(common),
+            rows=len(ids),
+            trained=len(common) - len(ids),
             skipped=len({line["id"] for lines in models.values() for line in lines}) - len(common),
             notes={model: counts for model, lines in models.items() if (counts := _count_notes(lines))},
             scores={model: estimate_metric(metric, lines) for model, lines in zip(models, aligned, strict=True)},
             chance=compute_chance_accuracy(new) if metric.is_accuracy else None,
         )
         if len(models) > 1:
-            is_comparable = metric.size != "tokens" or _have_same_tokens(old, new)
-            result = replace(result, difference=compare_paired(metric, old, new), is_comparable=is_comparable)
+            problem = _find_problem(name, old, new) if unseen else "all rows were trained on. Evaluate on other data"
+            result = replace(result, difference=compare_paired(metric, old, new), problem=problem)
         if len(models) > 1 and metric.is_accuracy:
-            rows = list(zip(common, old, new, strict=True))
+            rows = list(zip(ids, old, new, strict=True))
             gained = [row for row, before, after in rows if after["correct"] and not before["correct"]]
             lost = [row for row, before, after in rows if before["correct"] and not after["correct"]]
             result = replace(result, gained=gained, lost=lost)
         results.append(result)
     return results
+
+
+def _share_byte_counts(aligned: list[list[Line]]) -> list[list[Line]]:
+    """Gives each row its smallest byte count among the models. Otherwise, a chat template that adds predictable text to
+    every answer would lower the loss per byte."""
+    sizes = [min(line.get("bytes", 0) for line in row) for row in zip(*aligned, strict=True)]
+    return [[{**line, "bytes": size} for line, size in zip(lines, sizes, strict=True)] for lines in aligned]
+
+
+def _find_problem(metric: str, old: Sequence[Line], new: Sequence[Line]) -> str:
+    """Returns `TaskResult.problem` for two models' results on the same rows."""
+    if not _have_same(old, new, "drops_thinking"):
+        return "only one model's chat template keeps the thinking. Remove it from the rows, or compare with rewards"
+    if METRICS[metric].size == "tokens" and not _have_same_tokens(old, new):
+        return f"{metric} of different tokens is not comparable, but nll_per_byte is"
+    return ""
 
 
 def _count_notes(lines: Sequence[Line]) -> dict[str, int]:
@@ -208,7 +239,11 @@ def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[st
 
 
 def _have_same_tokens(old: Sequence[Line], new: Sequence[Line]) -> bool:
-    return all(before["tokens"] == after["tokens"] for before, after in zip(old, new, strict=True))
+    return _have_same(old, new, "tokens", "token_digest")
+
+
+def _have_same(old: Sequence[Line], new: Sequence[Line], *keys: str) -> bool:
+    return all(before.get(key) == after.get(key) for before, after in zip(old, new, strict=True) for key in keys)
 
 
 def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
@@ -226,7 +261,7 @@ def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
             result = results[index]
             is_better = (difference.value > 0) == METRICS[metric].higher_is_better
             verdict = decide_verdict(p_value, is_better=is_better, num_rows=result.rows, num_tests=len(differences))
-            if not result.is_comparable:
+            if result.problem:
                 verdict = "cannot tell"
             judged[index] = replace(result, verdict=verdict, difference=replace(difference, p_value=p_value))
     return judged
@@ -282,6 +317,8 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
                 lines.append(f"{task}, {model}: {join_names(texts)}")
     for task, models in unused.items():
         lines += [f"{task}, {model}: {rows.describe('row')}" for model, groups in models.items() for rows in groups]
+    for task, count in {result.task: result.trained for result in results if result.trained}.items():
+        lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
     return lines + _explain_verdicts(results)
 
 

@@ -18,24 +18,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.base import BaseConfig
-from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.config.load import load_config
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.config.shared import ModelConfig
-from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
-from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, DataError, ModelError, RaylmError, RunDirError
 from raylm.evaluation.api_client import is_server_url, strip_url_secrets
-from raylm.evaluation.duplicates import DuplicateReport, store_near_duplicates, summarize_without_duplicates
+from raylm.evaluation.duplicates import (
+    DuplicateReport,
+    collect_trained_ids,
+    read_near_duplicates,
+    store_near_duplicates,
+    summarize_without_duplicates,
+)
 from raylm.evaluation.generative import (
     REWARD_ERRORS,
     check_server_supports_task,
     run_generative_task,
 )
-from raylm.evaluation.jobs import Job, check_jobs, read_dataset_jobs, read_task_jobs
+from raylm.evaluation.jobs import Job, check_jobs, digest_rows, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.page import write_evaluation_report
 from raylm.evaluation.report import (
@@ -51,6 +53,7 @@ from raylm.evaluation.report import (
 )
 from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
+from raylm.evaluation.settings import add_default_data, locate_model_files, prefer_own_template, share_system_prompt
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.training_rows import convert_questions, convert_rows, find_run
 from raylm.evaluation.verdicts import Check
@@ -65,15 +68,13 @@ from raylm.models.folder import (
     read_config_json,
     resolve_model_folder,
 )
-from raylm.models.template_defaults import read_default_system
 from raylm.runs.fingerprint import digest_rewards, fingerprint_templates
-from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
+from raylm.runs.run_dir import RunDir
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
-from raylm.utils.ray_jobs import warn_about_job_files
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -133,11 +134,20 @@ class EvaluationResult(ReadableResult):
 
 @dataclass(frozen=True, slots=True)
 class _PendingJob:
-    """A task or dataset for which a model has no complete results yet."""
+    """A task or dataset for which a model has no complete results yet.
+
+    config: the settings for this model. digests: see `digest_rows`.
+    """
 
     model: str
+    config: EvaluateConfig
     job: Job
+    digests: Mapping[int, str]
     result_log: ResultLog
+
+    def add_digests(self, lines: Sequence[Line]) -> list[Line]:
+        """Returns results with the digests of their rows."""
+        return [{**line, "row_digest": self.digests[line["id"]]} for line in lines]
 
 
 def check_evaluation(config: EvaluateConfig) -> None:
@@ -153,13 +163,18 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
     loaded."""
-    config = _add_default_data(config)
+    has_explicit_template = "template" in config.model_fields_set
+    config = add_default_data(config)
     jobs = read_task_jobs(config)
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
     served = {}
     if (config.data and not config.rewards) or not all(job.is_generative for job in jobs):
         served = {model: locate_served_model(config, model) for model in models if is_server_url(model)}
-    config = _share_system_prompt(config, models, served)
+    model_files = [locate_model_files(model, served) for model in models]
+    config = share_system_prompt(config, model_files)
+    configs = dict.fromkeys(models, config)
+    if config.against and not has_explicit_template:
+        configs[models[0]] = prefer_own_template(config, model_files[0])
     jobs += read_dataset_jobs(config)
     check_jobs(config, jobs)
     check_server_settings(config, [job.task for job in jobs if job.task and job.is_generative])
@@ -175,7 +190,8 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             _check_server(config, model, jobs)
         else:
             _check_local_model(config, find_exported_model(model), jobs)
-    server_scorers = {url: _open_server_scorer(config, model, jobs) for url, model in served.items()}
+    digests = {job.name: digest_rows(job, [folder for folder in model_files if folder]) for job in jobs}
+    server_scorers = {url: _open_server_scorer(configs[url], model, jobs) for url, model in served.items()}
     folders = {name: Path(config.output).expanduser() / name for name in names}
     with ExitStack() as stack:
         pending_jobs: list[_PendingJob] = []
@@ -186,13 +202,13 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
             except OSError as error:
                 raise ConfigError("output", f"cannot create {folders[name]}: {error.strerror}.") from None
             for job in jobs:
-                result_log = stack.enter_context(_open_result_log(config, model, folders[name], job))
+                result_log = stack.enter_context(_open_result_log(configs[path], model, folders[name], job))
                 if not result_log.is_finished:
-                    pending_jobs.append(_PendingJob(model, job, result_log))
+                    pending_jobs.append(_PendingJob(model, configs[path], job, digests[job.name], result_log))
         for pending in pending_jobs:
             if pending.job.is_generative:  # these come first, while no other model uses the GPU
-                _run_generative_job(config, pending)
-        _score_all(config, [pending for pending in pending_jobs if not pending.job.is_generative], server_scorers)
+                _run_generative_job(pending)
+        _score_all([pending for pending in pending_jobs if not pending.job.is_generative], server_scorers)
         for name, path in names.items():
             if config.find_near_duplicates and not is_server_url(path) and (run := find_run(path)):
                 _search_run(config, run, folders[name], jobs)
@@ -213,12 +229,13 @@ def compare_folders(
     uses_near_duplicates: whether the near duplicates that are stored in the folders count.
     """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
-    results = summarize_results(models, metrics)
-    duplicates = summarize_without_duplicates(folders if uses_near_duplicates else {}, models, results, metrics)
+    near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
+    results = summarize_results(models, metrics, collect_trained_ids(near_duplicates))
+    duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
     report = write_evaluation_report(list(folders.values())[-1], results, models, duplicates)
     paths = {name: str(folder) for name, folder in folders.items()}
     unused = find_unused(models)
-    check = duplicates.tighten(check_results(results, unused))
+    check = check_results(results, unused)
     return EvaluationResult(results, paths, str(report), collect_answers(models), unused, check, duplicates)
 
 
@@ -230,63 +247,14 @@ def _derive_folder_name(model: str) -> str:
     return re.sub(r"[^\w.-]+", "_", parts[-1] if parts else "model")
 
 
-def _add_default_data(config: EvaluateConfig) -> EvaluateConfig:
-    """Adds `data.eval` of the run, and the settings that it needs, if there is nothing else to evaluate."""
-    if config.tasks or config.data or config.suite:
-        return config
-    folder = Path(config.model).expanduser()
-    files = [path for path in (folder / CONFIG_FILE, folder.parent / CONFIG_FILE) if path.is_file()]
-    data_config = RunDir(files[0].parent).find_copies(load_config(TrainConfig, files[0])).data if files else None
-    if data_config and not data_config.eval and not config.rewards:
-        held_out = files[0].parent / HELD_OUT_FILE
-        if held_out.is_file():
-            return config.model_copy(update={"data": (EvalSourceConfig(path=str(held_out)),)})
-    if data_config is None or not data_config.eval:
-        raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
-    warn_about_job_files(source.path for source in data_config.eval)
-    run_settings = {
-        "data": data_config.eval,
-        **{name: getattr(data_config, name) for name in ("template", "role_map", "system")},
-        "chat_template_kwargs": data_config.template_options,
-    }
-    update = {key: value for key, value in run_settings.items() if key not in config.model_fields_set}
-    return config.model_copy(update=update)
-
-
-def _share_system_prompt(
-    config: EvaluateConfig, models: Sequence[str], served: Mapping[str, ServedModel]
-) -> EvaluateConfig:
-    """Makes the model's exported system prompt the default of `system`, so that `against` gets the same prompts.
-
-    models: the new model last. served: URL -> its model, for the servers whose files are known.
-    """
-
-    def read_system(model: str) -> str | None:
-        if model in served:
-            folder = served[model].tokenizer_folder
-        elif is_server_url(model):
-            return None
-        else:
-            folder = resolve_model_folder(find_exported_model(model))
-        return read_default_system(find_tokenizer_folder(folder, {}))
-
-    if not config.system:  # an empty one wouldn't stop the export's template from adding its own
-        config = config.model_copy(update={"system": read_system(models[-1])})
-    if config.against and read_system(models[0]) not in (None, config.system):
-        against = strip_url_secrets(config.against)
-        logger.warning("%s was trained with a different system prompt, which can skew the comparison.", against)
-    return config
-
-
 def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[Job]) -> None:
     """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
-    files = [file for job in jobs if job.task is None for file in job.files]
     tasks = {}
     for job in jobs:
-        if job.task:
-            tasks[job.name] = convert_questions(job.rows, has_template=job.task.data not in config.data)
+        if job.source_rows:
+            tasks[job.name] = convert_rows(job.source_rows, job.files, config.role_map)
         else:
-            tasks[job.name] = convert_rows(job.rows, files, config.role_map)
+            tasks[job.name] = convert_questions(job.rows)
     store_near_duplicates(run, folder, tasks, config.cluster_address)
 
 
@@ -339,6 +307,8 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
         "precision",
         "sample_completions",
     }
+    if job.task is None:
+        relevant_settings |= {"loss_on", "allow_special_tokens"}
     if job.task is None or job.task.chat:
         relevant_settings.add("system")
     if is_server_url(model) and not job.is_generative:
@@ -371,18 +341,16 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
     return ResultLog(output, fingerprint, overwrite=True)  # completions have their own log, which decides about reuse
 
 
-def _run_generative_job(config: EvaluateConfig, pending: _PendingJob) -> None:
+def _run_generative_job(pending: _PendingJob) -> None:
     job = pending.job
     assert job.task is not None
     folder = pending.result_log.work_dir.parent / "completions"
-    lines = run_generative_task(config, pending.model, folder, job.name, job.task, job.rows)
-    pending.result_log.add_lines(0, lines, len(lines))
+    lines = run_generative_task(pending.config, pending.model, folder, job.name, job.task, job.rows)
+    pending.result_log.add_lines(0, pending.add_digests(lines), len(lines))
     pending.result_log.finish([0])
 
 
-def _score_all(
-    config: EvaluateConfig, pending_jobs: Sequence[_PendingJob], server_scorers: Mapping[str, ServerScorer]
-) -> None:
+def _score_all(pending_jobs: Sequence[_PendingJob], server_scorers: Mapping[str, ServerScorer]) -> None:
     """Scores the missing rows of each model. server_scorers: URL -> its scorer."""
     local_jobs = []
     for pending in pending_jobs:
@@ -390,8 +358,8 @@ def _score_all(
             _score_job(pending, partial(itertools.starmap, scorer.score))
         else:
             local_jobs.append(pending)
-    if local_jobs:
-        _score_locally(config, local_jobs)
+    for config, group in itertools.groupby(local_jobs, key=lambda pending: pending.config):
+        _score_locally(config, list(group))
 
 
 def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) -> None:
@@ -425,6 +393,9 @@ def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) 
             if isinstance(error.cause, RaylmError):
                 raise error.cause from None
             raise
+        finally:
+            for actor in scorers:  # frees the GPUs for a model with other settings
+                ray.kill(actor)
 
 
 def _score_models(
@@ -449,7 +420,7 @@ def _score_job(pending: _PendingJob, score: _ScoreBatches) -> None:
     progress = ProgressLogger(num_rows, rows=totals.rows, tokens=totals.tokens)
     results = score([(job.task, job.rows[start : start + BATCH_ROWS]) for start in starts])
     for start, lines in zip(starts, results, strict=True):
-        result_log.add_lines(start, lines, num_rows)
+        result_log.add_lines(start, pending.add_digests(lines), num_rows)
         progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), time.monotonic() - start_time)
     if sum(totals.failed.values()) == num_rows:  # before the results replace earlier ones
         reason = lines[-1]["error"] if starts else f"{join_names(list(totals.failed))}."

@@ -15,6 +15,7 @@ from typing import Any
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
+from raylm.data.cache import compute_key
 from raylm.data.prompts import PromptParser
 from raylm.data.schema import RowProblem, as_row_problem, load_json
 from raylm.data.sources.files import get_suffix
@@ -67,6 +68,11 @@ class Question:
         if isinstance(prompt, str):
             return prompt
         return "\n\n".join(f"{message['role']}: {message['content']}" for message in prompt)
+
+    @property
+    def digest(self) -> str:
+        """A hash of what is asked and of the correct answer."""
+        return compute_key(self.prompts, self.completions, self.choices, self.expected, self.row)
 
 
 def build_messages(prompt: Prompt, system: str | None) -> list[dict[str, Any]]:

@@ -1,22 +1,20 @@
 """Searches the rows that a run has trained on for the rows of an evaluation.
 
-The run has recorded the positions of its rows (runs/row_log.py), and held-out.jsonl has those of the held-out rows. So
-nothing is tokenized or split again. The texts are read from the data files, which must still have the same content.
+The run has recorded the positions of its rows (runs/row_log.py), so nothing is tokenized or split again. The texts are
+read from the data files, which must still have the same content.
 """
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
-from raylm.data.batching.split import ORIGIN, HeldOutOrigin
 from raylm.data.duplicates.datasets import DatasetTexts, make_row_keys, open_texts
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
-from raylm.data.schema import load_json
 from raylm.data.sources.pieces import digest_pieces
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
@@ -33,12 +31,10 @@ logger = logging.getLogger(__name__)
 class EvaluatedRows:
     """The rows of a task or dataset.
 
-    origins: for held-out rows, which are stored as tokens, id -> position.
     has_template: whether the rows are the questions of a declared task.
     """
 
     rows: list[ComparedRow]
-    origins: dict[int, HeldOutOrigin]
     has_template: bool = False
 
 
@@ -63,27 +59,21 @@ def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedR
     return rows
 
 
-def convert_questions(questions: Sequence[Question], *, has_template: bool = True) -> EvaluatedRows:
-    """Returns the questions of a task as rows that can be searched for. has_template: see EvaluatedRows."""
+def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
+    """Returns the questions of a task as rows that can be searched for."""
     rows = []
     for question in questions:
         prompt = question.prompts[0]
         text = prompt if isinstance(prompt, str) else join_user_messages(prompt)
         answer = question.choices[question.expected]
         rows.append(ComparedRow(question.id, f"question {question.id}", RowText(text, answer)))
-    return EvaluatedRows(rows, {}, has_template)
+    return EvaluatedRows(rows, has_template=True)
 
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
     """Returns the rows of a dataset, without the malformed ones. files: those that the rows name."""
-    converted = []
-    origins = {}
-    for row in rows:
-        if compared := read_compared_row(row.number, row.raw, files[row.file], role_map):
-            converted.append(compared)
-            if compared.text.is_tokens and (origin := HeldOutOrigin.parse(load_json(row.raw.text or "").get(ORIGIN))):
-                origins[row.number] = origin
-    return EvaluatedRows(converted, origins)
+    converted = (read_compared_row(row.number, row.raw, files[row.file], role_map) for row in rows)
+    return EvaluatedRows([row for row in converted if row])
 
 
 def search_training_rows(
@@ -103,7 +93,7 @@ def search_training_rows(
             # The records of online training name rollouts, so all its prompts count.
             keys = None if config.objective.is_online else _read_trained_keys(run)
             search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
-            return {name: _search_task(search, texts, task, keys) for name, task in tasks.items()}
+            return {name: search.find(task.rows, keys) for name, task in tasks.items()}
     except RaylmError as error:
         return dict.fromkeys(tasks, NearDuplicates.from_error(error))
     except OSError as error:
@@ -134,18 +124,3 @@ def _read_trained_keys(run: RunDir) -> np.ndarray:
     if not len(rows):
         raise RunDirError(str(run.path), "has no record of its rows.")
     return np.unique(make_row_keys(rows["file"], rows["index"]))
-
-
-def _search_task(
-    search: DuplicateSearch, texts: DatasetTexts, task: EvaluatedRows, trained_keys: np.ndarray | None
-) -> NearDuplicates:
-    if not task.origins:
-        return search.find(task.rows, trained_keys)
-    origins = task.origins.values()
-    digest = digest_pieces(texts.pieces)
-    if len(origins) < len(task.rows) or not all(digest.startswith(origin.data) for origin in origins):
-        return NearDuplicates(problem="the rows were held out of other data, and are stored only as tokens.")
-    keys = make_row_keys([origin.file for origin in origins], [origin.index for origin in origins])
-    by_key = {row.id: row for row in texts.read_rows(keys)}
-    rows = [replace(by_key[key], id=row) for row, key in zip(task.origins, keys.tolist(), strict=True) if key in by_key]
-    return search.find(rows, trained_keys)

@@ -18,7 +18,7 @@ from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerpr
 from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
-RULES_VERSION = 5
+RULES_VERSION = 6
 """Part of the fingerprint of all stored completions and scores. Increase it if the same settings give other results,
 for example with other prompts or another way to score."""
 

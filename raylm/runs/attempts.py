@@ -8,6 +8,7 @@ it. The cost is about 10 kB per attempt.
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +59,8 @@ class Attempt:
     datasets: Sequence[DatasetRecord] = ()
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
+    score_name: str = ""
+    """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
     origin: str | None = None
     """The checkpoint of another run that it starts from."""
     time: float = 0.0
@@ -101,6 +104,12 @@ def append_attempt(run_dir: Path, attempt: Attempt) -> None:
         file.write(separator + json.dumps(asdict(attempt)) + "\n")
 
 
+def find_first_comparable_step(attempts: Sequence[Attempt]) -> int:
+    """Returns the step from which all scores can be compared with the last attempt's scores."""
+    steps = [now.first_step for before, now in pairwise(attempts) if before.score_name != now.score_name]
+    return steps[-1] + 1 if steps and steps[-1] else 0
+
+
 def describe_changes(before: Attempt, now: Attempt) -> list[str]:
     """Returns one sentence for each setting and each piece of code in which two attempts differ."""
     old = flatten(before.settings)
@@ -110,6 +119,11 @@ def describe_changes(before: Attempt, now: Attempt) -> list[str]:
         for key in {**old, **new}
         if old.get(key) != new.get(key)
     ]
+    if before.score_name != now.score_name:
+        changes.append(
+            "checkpoint.metric or what it's measured on (evaluation rows, task or rewards) has changed, so early "
+            "stopping and the choice of the best checkpoint start over"
+        )
     return changes + describe_code_changes(before.code, now.code)
 
 

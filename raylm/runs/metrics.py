@@ -35,7 +35,7 @@ _TRAIN_AND_EVAL = (
     "loss_tokens",
 )
 _REWARDS = ("reward", "unscored", "unscored_no_opinion", "unscored_failed", "unscored_diverged")
-_EVAL_ROLLOUTS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
+EVAL_ROLLOUT_METRICS = (*(f"eval/{name}" for name in _REWARDS), "eval/completions/mean_length")
 _TRAIN_REWARDS = (*(f"train/{name}" for name in _REWARDS), "train/reward_std", "train/frac_reward_zero_std")
 _ONLINE = (
     "train/completions/mean_length",
@@ -65,7 +65,7 @@ METRIC_NAMES = (
     "memory/device_allocated_gib",
     "memory/device_peak_gib",
     "memory/device_reserved_gib",
-    *_EVAL_ROLLOUTS,
+    *EVAL_ROLLOUT_METRICS,
     *_TRAIN_REWARDS,
     *_ONLINE,
 )
@@ -84,11 +84,11 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     if not config.loss.router_aux_loss_coef:
         omitted.add("train/router_aux_loss")
     if not rollout:
-        omitted.update(_EVAL_ROLLOUTS)
+        omitted.update(EVAL_ROLLOUT_METRICS)
     if not (is_online and rollout and (rollout.rewards or rollout.is_multi_turn)):
         omitted.update(_TRAIN_REWARDS)
     if is_online:  # its evaluation only computes rewards
-        omitted |= evaluation - {"eval/loss", *_EVAL_ROLLOUTS}
+        omitted |= evaluation - {"eval/loss", *EVAL_ROLLOUT_METRICS}
     else:
         omitted.update(_ONLINE)
     dataset_names = () if is_online else config.data.eval_names

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.config.data import SourceConfig
-from raylm.config.load import to_yaml
+from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
+from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
 from raylm.errors import RunDirError
@@ -128,6 +128,14 @@ class RunDir:
 
         sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
+
+    def read_data_config(self) -> DataConfig:
+        """Returns the run's `data` section, with the rows that it held out as `eval`. Raises ConfigError."""
+        data_config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE)).data
+        held_out = self.path / HELD_OUT_FILE
+        if data_config.eval or not held_out.is_file():
+            return data_config
+        return data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(held_out)),)})
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""

@@ -37,6 +37,7 @@ from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
 from raylm.training.run_length import describe_steps, warn_about_run_length
+from raylm.training.score_name import name_score
 from raylm.utils.cluster import connect_to_ray, describe_connecting
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import work_folder
@@ -169,6 +170,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         num_steps=data.order.num_steps,
         settings=dump_stored_settings(config),
         code=resolved.code,
+        score_name=name_score(resolved, data.prepared),
         origin=point.origin,
         time=round(time.time(), 3),
         fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),

@@ -9,10 +9,14 @@ from typing import Any
 import pytest
 
 import raylm
-from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.config.data import DataConfig
+from raylm.data.duplicates.datasets import open_texts
+from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates
+from raylm.data.sources.resolve import list_files
 from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.evaluation.page import read_evaluation_report
+from raylm.evaluation.tasks import read_source_rows
+from raylm.evaluation.training_rows import convert_rows
 from tests import in_driver
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows
@@ -27,17 +31,17 @@ def write_results(folder: Path, nats: Sequence[float]) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("other_nats", "verdicts", "outcome"),
+    ("other_nats", "verdicts"),
     [
-        ([2.5, 2.6] * 5, ["better"], "passes"),
-        ([2.9, 3.1] * 5, ["within noise"], "passes"),
-        ([3.5, 3.6] * 5, ["worse"], "fails"),
-        ([2.5] * 9, [], "cannot tell"),
-        ([], [], "cannot tell"),
+        ([2.5, 2.6] * 5, ["better"]),
+        ([2.9, 3.1] * 5, ["within noise"]),
+        ([3.5, 3.6] * 5, ["worse"]),
+        ([2.5] * 9, []),
+        ([], []),
     ],
 )
-def test_a_gain_on_near_duplicates_does_not_decide_the_check(
-    tmp_path: Path, other_nats: list[float], verdicts: list[str], outcome: str
+def test_near_duplicates_are_reported_but_do_not_change_the_check(
+    tmp_path: Path, other_nats: list[float], verdicts: list[str]
 ) -> None:
     num_rows = 30 + len(other_nats)
     base = write_results(tmp_path / "base", [3.0] * num_rows)
@@ -47,7 +51,7 @@ def test_a_gain_on_near_duplicates_does_not_decide_the_check(
     result = raylm.compare(base, tuned, ["nll"])
     assert [(one.rows, one.verdict) for one in result.results] == [(num_rows, "better")]
     assert [(one.rows, one.verdict) for one in result.near_duplicates.results] == [(10, one) for one in verdicts]
-    assert result.check.outcome == outcome
+    assert result.check.outcome == "passes"
     sentence = f"tickets: 30 of {num_rows} rows nearly repeat a training row of tuned"
     assert f"{sentence}\n  a.csv: line 2: my order 1\n    repeats a.csv: line 9: my order 2" in str(result)
     assert (f"too few rows remain for a result without near duplicates ({len(other_nats)})" in str(result)) != bool(
@@ -57,6 +61,39 @@ def test_a_gain_on_near_duplicates_does_not_decide_the_check(
     assert (report.verdicts, report.notes[0]) == (["better", *verdicts], sentence)
     assert report.near_duplicates == {"tickets": [example]}
     json.dumps(dataclasses.asdict(result))
+
+
+@pytest.mark.parametrize(
+    ("num_trained", "num_rows", "outcome", "note"),
+    [
+        (0, 32, "fails", "worse"),
+        (22, 10, "passes", "left out 22 rows that one of the models was trained on"),
+        (24, 8, "cannot tell", "too few rows for a verdict (8)"),
+        (32, 32, "cannot tell", "all rows were trained on"),
+    ],
+)
+def test_a_model_does_not_win_with_rows_that_it_was_trained_on(
+    tmp_path: Path, num_trained: int, num_rows: int, outcome: str, note: str
+) -> None:
+    old = write_results(tmp_path / "old", [0.1] * 22 + [3.0] * 10)
+    new = write_results(tmp_path / "new", [3.0] * 32)
+    trained = list(range(num_trained))
+    store_duplicates(old, "tickets", NearDuplicates(32, trained, exact_ids=trained))
+    result = raylm.compare(old, new)
+    assert (result.results[0].rows, result.results[0].skipped, result.check.outcome) == (num_rows, 0, outcome)
+    assert note in str(result)
+    assert (raylm.compare(new, old).results[0].verdict == "better") == (num_trained == 0)
+
+
+def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None:
+    document = Writer().write(80)
+    rows = [chat(f"{document} Who?", "I"), chat(f"{document} Why?", "I"), chat(f"{document} Who?", "you")]
+    train = write_rows(tmp_path / "train.jsonl", [{"prompt": f"{document} Who?", "response": "I"}])
+    config = DataConfig(train=str(train), eval=str(write_rows(tmp_path / "eval.jsonl", rows)), cache=False)
+    files = list_files(config.eval)
+    with open_texts(list_files(config.train), config, seed=0) as texts:
+        found = DuplicateSearch(texts).find(convert_rows(read_source_rows(files, None), files, {}).rows)
+    assert (found.ids, found.exact_ids) == ([0, 1, 2], [0])
 
 
 def test_the_near_duplicates_of_both_models_count_until_their_results_are_replaced(tmp_path: Path) -> None:
@@ -83,9 +120,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     training = {"num_epochs": 1, "global_batch_size": 8, "precision": "fp32"}
     settings = {"model.path": str(tiny_model_dir), "run.dir": str(run), "metrics.report_to": []}
     in_driver.train({**settings, "data": data, "training": training})
-    tokenizer = TokenizerSource(str(tiny_model_dir), "tiny").load()
-    lines = (run / "held-out.jsonl").read_text().splitlines()
-    texts = [tokenizer.decode(json.loads(line)["input_ids"]) for line in lines]
+    texts = (run / "held-out.jsonl").read_text().splitlines()
     held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]
     expected = [number for number, row in enumerate(held_out) if row < 40 and row ^ 1 not in held_out]
     config = {"model": str(run), "against": str(tiny_model_dir), "metrics": "nll", "sample_completions": 0}
@@ -98,7 +133,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     rows = result.rows_dataframe.query("model == 'mine' and id not in @expected")
     (without,) = result.near_duplicates.results
     assert without.scores["mine"].value == pytest.approx(rows["nats"].sum() / rows["tokens"].sum())
-    assert f"\nheld-out without near duplicates  nll     {24 - len(expected)} " in str(result)
+    assert f"\nheld-out without near duplicates  nll     {len(held_out) - len(expected)} " in str(result)
     assert raylm.compare(*result.folders.values(), ["nll"]).near_duplicates == result.near_duplicates
     assert not raylm.evaluate({**config, "find_near_duplicates": False}).near_duplicates.rows
 

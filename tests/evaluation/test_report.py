@@ -68,6 +68,12 @@ def test_losses_of_different_tokenizers_are_compared_per_byte() -> None:
     assert (result.metric, result.verdict) == ("nll_per_byte", "within noise")
 
 
+def test_text_that_a_chat_template_adds_does_not_lower_the_loss_per_byte() -> None:
+    padded = [{**line, "bytes": 16} for line in _losses(4, 4)]
+    (result,) = summarize_results({"old": {"a": _losses(4, 2)}, "new": {"a": padded}})
+    assert (result.scores["new"].value, result.verdict) == (0.5, "within noise")
+
+
 def test_other_questions_cannot_be_compared() -> None:
     other = [{**line, "question": "another"} for line in _choices(3)]
     with pytest.raises(DataError, match="has different questions in both results"):

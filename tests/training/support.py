@@ -20,6 +20,7 @@ from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_policy_use
+from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
@@ -136,6 +137,7 @@ def run_in_process(
     device: torch.device = CPU,
     report: Report | None = None,
     is_trial: bool = False,
+    attempts: tuple[Attempt, ...] = (),
 ) -> list[dict[str, Any]]:
     """Runs a worker and then the export in this process, and returns the lines of metrics.jsonl. stop_after: number of
     steps after which it is killed."""
@@ -155,7 +157,7 @@ def run_in_process(
     stored = (Cache(str(run.reference), "model"),)
     identity = compute_settings_fingerprint(config)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, identity, start_from, reference_caches=stored)
-    job = replace(job, is_trial=is_trial)
+    job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
         data = WorkerData(train, evaluation, rows.missing, rollouts, report=report)

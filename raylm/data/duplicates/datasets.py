@@ -26,7 +26,7 @@ from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.windows import PiecePart
 from raylm.utils.cluster import connect_to_ray, stream_tasks
 
-_SIGNED = np.dtype([("key", "<i8"), ("signature", "u1", SIGNATURE_BYTES)])
+_SIGNED = np.dtype([("key", "<i8"), ("digest", "<u8"), ("signature", "u1", SIGNATURE_BYTES)])
 _SAMPLE_PIECES = 16
 """Number of pieces of a dataset from which its sample is drawn."""
 _PIECES_WITHOUT_RAY = 16
@@ -35,15 +35,21 @@ _PIECES_WITHOUT_RAY = 16
 
 @dataclass(frozen=True, slots=True)
 class SignedRows:
-    """Rows with their signatures. keys: (rows,) int64 of `make_row_keys`, ascending. signatures: see minhash.py."""
+    """Rows with their signatures.
+
+    keys: (rows,) int64 of `make_row_keys`, ascending.
+    digests: (rows,) uint64, see `RowText.digest`.
+    signatures: see minhash.py.
+    """
 
     keys: np.ndarray
+    digests: np.ndarray
     signatures: np.ndarray
 
     def select(self, keys: np.ndarray) -> "SignedRows":
         """Returns a copy of the rows that have one of these keys."""
         is_selected = np.isin(self.keys, keys)
-        return SignedRows(self.keys[is_selected], self.signatures[is_selected])
+        return SignedRows(self.keys[is_selected], self.digests[is_selected], self.signatures[is_selected])
 
 
 def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
@@ -118,7 +124,7 @@ class DatasetTexts:
         """Returns the signatures of all rows. Raises ClusterError."""
         rows = np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared)])
         order = np.argsort(rows["key"])
-        return SignedRows(rows["key"][order], rows["signature"][order])
+        return SignedRows(rows["key"][order], rows["digest"][order], rows["signature"][order])
 
     def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:
         """Yields the result of `_sign_piece` for each piece, in any order. Reads about a window at a time."""
@@ -168,6 +174,7 @@ def _sign_piece(
     texts = {raw.index: text for raw in raw_rows if (text := read_row_text(raw, file, role_map))}
     rows = np.empty(len(texts), _SIGNED)
     rows["key"] = make_row_keys([piece.file], list(texts))
+    rows["digest"] = np.array([text.digest for text in texts.values()], np.uint64)
     rows["signature"] = compute_signatures(list(texts.values()), shared)
     return rows
 

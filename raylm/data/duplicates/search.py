@@ -38,12 +38,14 @@ class NearDuplicates:
     num_rows: number of rows that were checked.
     ids: those of the near duplicates, ascending.
     problem: why the rows were not checked. Empty if they were.
+    exact_ids: ids of the evaluation rows that equal a training row, including its completion.
     """
 
     num_rows: int = 0
     ids: list[int] = field(default_factory=list)
     examples: list[DuplicateExample] = field(default_factory=list)
     problem: str = ""
+    exact_ids: list[int] = field(default_factory=list)
 
     def describe(self, original: str) -> str:
         """See `describe_count`."""
@@ -101,7 +103,9 @@ class DuplicateSearch:
         matches = find_matches(np.concatenate(signatures), signed.signatures)
         shown = _choose_examples(matches)
         examples = self._build_examples([rows[index] for index in shown], signed.keys[matches[shown]])
-        return NearDuplicates(len(rows), [rows[index].id for index in np.flatnonzero(matches != NO_MATCH)], examples)
+        ids = np.array([row.id for row in rows])
+        is_exact = np.isin(np.array([row.text.digest for row in rows], np.uint64), signed.digests)
+        return NearDuplicates(len(rows), ids[matches != NO_MATCH].tolist(), examples, exact_ids=ids[is_exact].tolist())
 
     def _select(self, keys: np.ndarray | None) -> SignedRows:
         return self._signed if keys is None else self._signed.select(keys)

@@ -4,6 +4,7 @@ Completions are not compared. Different questions often get the same canned comp
 has seen is not new if its completion has other words.
 """
 
+import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -34,6 +35,12 @@ class RowText:
     images: str = ""
     is_tokens: bool = False
     system: str = ""
+
+    @property
+    def digest(self) -> int:
+        """A 64-bit hash, which is the same for exact copies of a row in any format."""
+        content = json.dumps([self.system, self.prompt, self.completion, self.images]).encode()
+        return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
 @dataclass(frozen=True, slots=True)

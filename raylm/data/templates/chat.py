@@ -19,6 +19,7 @@ from raylm.models.template_defaults import add_default_variable, remove_default_
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+DROPPED_THINKING = "the thinking of an assistant turn"
 
 
 class ChatTemplate:
@@ -70,10 +71,10 @@ class ChatTemplate:
             remedy = self._suggest_remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
             raise RowProblem(problem.problem, remedy) from None
         dropped = "the list of tools" if drops_tools else ""
-        if not _shows_thinking(messages, sequences, self.reasoning_markers):
-            dropped = "the thinking of an assistant turn"
         if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
             dropped = f"the variable {unknown[0]}"
+        if not _shows_thinking(messages, sequences, self.reasoning_markers):
+            dropped = DROPPED_THINKING
         if dropped:
             dropped += ", which the chat template drops"
         return Rendering([_split_into_segments(sequence) for sequence in sequences], dropped)

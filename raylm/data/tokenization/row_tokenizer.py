@@ -59,6 +59,8 @@ omitted: parts of the row that are not trained. Set only for the first sequence 
 content_columns: see ParsedRow. Set only for the first sequence of a row.
 """
 
+OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
+
 TOKENS_SCHEMA = pa.schema(
     [
         *HEAD_SCHEMA,
@@ -217,7 +219,7 @@ class RowTokenizer:
         if rendering.dropped:
             omitted.append(rendering.dropped)
         if longest > limit and len(kept) < len(encoded):
-            omitted.append("assistant turns beyond data.max_seq_len")
+            omitted.append(OMITTED_TURNS)
         if any(tokens.is_joined for tokens in encoded if isinstance(tokens, TokenSequence)):
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):

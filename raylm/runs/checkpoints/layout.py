@@ -64,7 +64,7 @@ class CheckpointMeta:
     files: name -> `bytes` and `sha256`.
     shapes: name of a tensor -> its full shape.
     score: the best checkpoint has the lowest one.
-    metric: `checkpoint.metric`.
+    metric: the score's name, see `Attempt.score_name`.
     version: version of raylm.
     attempts: those that have taken its steps, in order, also in the run that this one has started from.
     window_start: where the data of the next step begin, or an earlier window (`WindowStart`).
@@ -100,8 +100,8 @@ def find_newest_checkpoint(root: Path) -> Path | None:
 
 
 def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
-    """Returns the earliest checkpoint with the lowest finite score, or None. Scores of another metric than that of the
-    newest one do not count: the setting may have changed when the run resumed."""
+    """Returns the earliest checkpoint with the lowest finite score, or None. Only scores with the same name as the
+    newest one count, because a resumed run may have another metric or other evaluation rows."""
     scored = [meta for meta in checkpoints if meta.score is not None and math.isfinite(meta.score)]
     metric = max(scored, key=lambda meta: meta.step).metric if scored else None
     scored = [meta for meta in scored if meta.metric == metric]

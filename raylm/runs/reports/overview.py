@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from raylm.errors import RunDirError
+from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
@@ -59,7 +61,18 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
     latest = select_latest(series)
+    if "eval/loss" in series:
+        series = {**series, "eval/loss": _select_comparable(run_dir, series["eval/loss"])}
     return RunOverview(state, summarize_metrics(series), latest, step, num_steps, remaining_s)
+
+
+def _select_comparable(run_dir: Path, losses: Series) -> Series:
+    """Returns the evaluation losses since the validation set last changed."""
+    try:
+        is_comparable = losses.steps >= find_first_comparable_step(read_attempts(run_dir))
+    except RunDirError:  # a run in another format still has a page
+        return losses
+    return Series(losses.steps[is_comparable], losses.values[is_comparable])
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:

@@ -94,7 +94,7 @@ class Checkpoints(Callback):
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
         # A run that is asked to stop ends one step later than it should, and without an evaluation.
         score = None if is_unscored or run.stopped == REQUESTED else run.config.checkpoint.compute_score(run.metrics)
-        metric = run.config.checkpoint.metric
+        metric = run.job.attempts[-1].score_name if run.job.attempts else run.config.checkpoint.metric
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(
             run.step,

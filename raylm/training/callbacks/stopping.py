@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 
 from raylm.errors import ConfigError, suggest_name
+from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused, read_pause_step
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
@@ -21,10 +22,11 @@ class EarlyStopping(Callback):
     _num_since_best = 0
 
     def start(self, run: Run) -> None:
-        """Reads the earlier evaluations of a resumed run."""
+        """Reads the earlier evaluations of a resumed run, as far as they measured the same thing."""
+        first_step = max(1, find_first_comparable_step(run.job.attempts))
         for line in read_metrics(run.job.run.path):
             score = run.config.checkpoint.compute_score(line)
-            if score is not None and 0 < line["step"] <= run.step:
+            if score is not None and first_step <= line["step"] <= run.step:
                 self.record(score)
 
     def after_step(self, run: Run, result: StepResult) -> None:

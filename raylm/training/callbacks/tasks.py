@@ -6,6 +6,7 @@ import torch
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
+from raylm.data.cache import compute_key
 from raylm.errors import ConfigError, suggest_name
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.local_scorer import LocalScorer
@@ -66,6 +67,13 @@ class TaskScores(Evaluation):
             accuracies[f"eval/{name}/accuracy"] = correct / max(1, total)
         strategy.module.train()
         return accuracies
+
+
+def digest_task(config: TrainConfig, name: str) -> str:
+    """Returns a digest of a task's questions, and of how they're asked and graded."""
+    task, questions = _read_tasks(config)[name]
+    chat_settings = (config.data.system, config.data.template_options) if task.chat else None
+    return compute_key(sorted(question.digest for question in questions), task.per_character, chat_settings)
 
 
 def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskConfig, list[Question]]]:

@@ -19,13 +19,12 @@ from torch import Tensor, nn
 
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
-from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, ModelError
 from raylm.evaluation.folder_loss import FolderLoss, measure_loss
+from raylm.evaluation.settings import get_row_settings
 from raylm.models.export.read_back import read_back_derived
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import write_shards
@@ -42,7 +41,7 @@ from raylm.models.load import build_meta_model, check_not_quantized, load_for_sh
 from raylm.models.quantized_layers import dequantize_weight, find_quantized_layers
 from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
-from raylm.runs.run_dir import CONFIG_FILE, HELD_OUT_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.ray_jobs import warn_about_job_files
@@ -215,9 +214,7 @@ def _resolve_data_config(run: RunDir | None, data: str | None) -> DataConfig | N
     """Returns the data configuration of the run, with `data` as its training data and with its held-out rows."""
     if run is None:
         return DataConfig(train=data) if data else None
-    data_config = run.find_copies(load_config(TrainConfig, run.path / CONFIG_FILE)).data
-    if not data_config.eval and (run.path / HELD_OUT_FILE).is_file():
-        data_config = data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(run.path / HELD_OUT_FILE)),)})
+    data_config = run.read_data_config()
     if data:
         data_config = data_config.model_copy(
             update={"train": (SourceConfig(path=data),), "sample": 1.0, "max_rows": None}
@@ -245,14 +242,7 @@ def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | 
     if data_config is None or not (data_config.eval or data):
         return _Baseline("there is no evaluation data. Add data=FILE.")
     dataset = data_config.eval[0] if data_config.eval else EvalSourceConfig(path=data)
-    config = EvaluateConfig(
-        model=str(folder),
-        data=[dataset],
-        template=data_config.template,
-        chat_template_kwargs=data_config.template_options,
-        role_map=data_config.role_map,
-        system=data_config.system,
-    )
+    config = EvaluateConfig(model=str(folder), data=[dataset], **get_row_settings(data_config))
     try:
         loss = measure_loss(folder, config)
     except (DataError, ModelError) as error:

@@ -1,0 +1,115 @@
+"""Two models are compared only on the same rows, and per token only on the same tokens."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.errors import DataError
+from tests.data.support import bot, chat, user, write_rows
+from tests.tiny import CHATML
+
+CHATS = [chat(f"who is {number}?", "z") for number in range(10)]
+LAST_THINKING = CHATML.replace(
+    "{{ message['content'] }}",
+    "{% if loop.last and message.reasoning_content %}<think>{{ message.reasoning_content }}</think>{% endif %}"
+    "{{ message['content'] }}",
+)
+
+
+@pytest.fixture
+def other(tiny_model_dir: Path, tmp_path: Path) -> Path:
+    return shutil.copytree(tiny_model_dir, tmp_path / "other")
+
+
+def swap_tokens(model: Path) -> int:
+    """Swaps the ids of `z` and `q`, which changes no token count. Returns one of them."""
+    tokenizer = json.loads((model / "tokenizer.json").read_text())
+    vocabulary = tokenizer["model"]["vocab"]
+    vocabulary |= {"z": vocabulary["q"], "q": vocabulary["z"]}
+    (model / "tokenizer.json").write_text(json.dumps(tokenizer))
+    return int(vocabulary["z"])
+
+
+def evaluate(output: Path, model: Path, rows: list[Any] | None = None, **settings: Any) -> raylm.EvaluationResult:
+    output.mkdir(exist_ok=True)
+    if rows:
+        settings["data"] = write_rows(output / "rows.jsonl", rows)
+    return raylm.evaluate({"model": model, "output": output, "sample_completions": 0, **settings})
+
+
+def write_run(run: Path, model: Path, rows: list[Any], **data: Any) -> Path:
+    shutil.copytree(model, run / "export")
+    config = {"model": {"path": "m"}, "data": {"train": "t.json", "eval_ratio": 0.1, **data}}
+    (run / "config.yaml").write_text(json.dumps(config))
+    write_rows(run / "held-out.jsonl", rows)
+    return run
+
+
+@pytest.mark.parametrize(("answer", "metric"), [("z", "nll_per_byte"), ("x", "nll")])
+def test_equal_token_counts_are_not_enough(
+    tiny_model_dir: Path, other: Path, tmp_path: Path, answer: str, metric: str
+) -> None:
+    swap_tokens(other)
+    assert evaluate(tmp_path / "e", tiny_model_dir, [chat("who?", answer)], against=other).results[0].metric == metric
+
+
+def test_token_ids_must_mean_the_same_to_both_models(tiny_model_dir: Path, other: Path, tmp_path: Path) -> None:
+    rows = [{"input_ids": [5, 6, 7]}, {"input_ids": [swap_tokens(other), 6, 7], "labels": [-100, 6, 7]}]
+    with pytest.raises(DataError, match="line 2: is pretokenized"):
+        evaluate(tmp_path / "e", tiny_model_dir, rows, against=other)
+    assert not (tmp_path / "e/other").exists()
+    assert evaluate(tmp_path / "e", tiny_model_dir, rows[:1], against=other).results[0].metric == "nll"
+    folders = [evaluate(tmp_path / "apart", model, rows).folders[model.name] for model in (tiny_model_dir, other)]
+    with pytest.raises(DataError, match="need the same tokenizer"):
+        raylm.compare(*folders)
+
+
+def test_rows_that_differ_only_at_the_end_are_not_compared(tiny_model_dir: Path, tmp_path: Path) -> None:
+    results = [evaluate(tmp_path / answer, tiny_model_dir, [chat(" answer" * 50, answer)]) for answer in "xz"]
+    with pytest.raises(DataError, match="has different questions"):
+        raylm.compare(*(result.folders["tiny-llama"] for result in results))
+
+
+def test_held_out_rows_get_the_data_settings_of_their_run(tiny_model_dir: Path, tmp_path: Path) -> None:
+    row = chat("who?", "zzzz", "why?", "<|endoftext|>z")
+    settings = {"system": "Be brief.", "loss_on": "last_assistant", "allow_special_tokens": True}
+    found = evaluate(tmp_path / "a", write_run(tmp_path / "run", tiny_model_dir, [row], **settings)).rows_dataframe
+    expected = evaluate(tmp_path / "b", tiny_model_dir, [row], **settings).rows_dataframe
+    assert (found["tokens"][0], found["nats"][0]) == (3, expected["nats"][0])
+
+
+@pytest.mark.parametrize(
+    ("has_template", "settings", "is_shared"),
+    [(True, {}, False), (False, {}, True), (True, {"template": "Q: {input_text} A:"}, True)],
+)
+def test_the_other_model_keeps_its_own_chat_template(
+    tiny_model_dir: Path, other: Path, tmp_path: Path, has_template: bool, settings: dict[str, str], is_shared: bool
+) -> None:
+    if not has_template:
+        (other / "chat_template.jinja").unlink()
+    run = write_run(tmp_path / "run", tiny_model_dir, CHATS[:1], template="Q: {input_text} A:")
+    old, new = evaluate(tmp_path / "e", run, against=other, **settings).rows_dataframe["nats"]
+    assert (old == new) == is_shared
+
+
+def test_a_loss_with_thinking_is_not_compared_with_one_without(
+    tiny_model_dir: Path, other: Path, tmp_path: Path
+) -> None:
+    (other / "chat_template.jinja").write_text(CHATML.replace("['content']", "['content'].split('</think>')[-1]"))
+    rows = [chat("who?", "<think>hello world</think>z")] * 10
+    check = evaluate(tmp_path / "a", tiny_model_dir, rows, against=other).check
+    assert str(check).startswith("cannot tell: rows: only one model's chat template keeps the thinking")
+    assert evaluate(tmp_path / "b", tiny_model_dir, CHATS, against=other).check.outcome == "passes"
+
+
+def test_a_row_is_too_long_even_if_its_first_turn_fits(other: Path, tmp_path: Path) -> None:
+    """The template rewrites earlier turns, so each turn is scored separately."""
+    (other / "chat_template.jinja").write_text(LAST_THINKING)
+    answer = bot("z", reasoning_content="hello")
+    rows = [{"messages": [user("who?"), answer, user("z" * length), answer]} for length in (1, 300)]
+    (unused,) = evaluate(tmp_path / "e", other, rows).unused["rows"]["other"]
+    assert (unused.kind, unused.ids) == ("too_long", [1])
