@@ -12,10 +12,11 @@ from pathlib import Path
 import numpy as np
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
-from raylm.data.duplicates.datasets import DatasetTexts, make_row_keys, open_texts
+from raylm.data.duplicates.datasets import DatasetTexts, open_texts
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
 from raylm.data.sources.pieces import digest_pieces
+from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
@@ -87,7 +88,7 @@ def search_training_rows(
         stages = _list_complete_stages(run)
         config = run.find_copies(stages[-1].attempt.load_config())
         files = list_files(config.data.train, "data.train of the run")
-        with open_texts(files, config.data, seed=config.split_seed, address=address) as texts:
+        with open_texts(files, config.data, address=address) as texts:
             _check_unchanged(run, stages, texts)
             logger.info("%s: searching its training rows for near duplicates", run.path)
             # The records of online training name rollouts, so all its prompts count.

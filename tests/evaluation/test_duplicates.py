@@ -91,7 +91,7 @@ def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None
     train = write_rows(tmp_path / "train.jsonl", [{"prompt": f"{document} Who?", "response": "I"}])
     config = DataConfig(train=str(train), eval=str(write_rows(tmp_path / "eval.jsonl", rows)), cache=False)
     files = list_files(config.eval)
-    with open_texts(list_files(config.train), config, seed=0) as texts:
+    with open_texts(list_files(config.train), config) as texts:
         found = DuplicateSearch(texts).find(convert_rows(read_source_rows(files, None), files, {}).rows)
     assert (found.ids, found.exact_ids) == ([0, 1, 2], [0])
 
