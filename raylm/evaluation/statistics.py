@@ -15,7 +15,7 @@ import numpy as np
 Line = Mapping[str, Any]
 
 Z = 1.959964
-"""Quantile of the normal distribution for 95 % intervals."""
+"""Quantile of the normal distribution for the 95% intervals of accuracies."""
 SIGNIFICANCE = 0.05
 """Differences with a smaller p-value are better or worse, others are within noise."""
 MIN_ROWS = 10
@@ -82,15 +82,15 @@ def estimate_metric(metric: Metric, lines: Sequence[Line]) -> Estimate:
         scale = 1 + Z**2 / count
         margin = Z * math.sqrt(value * (1 - value) / count + Z**2 / (4 * count**2))
         return Estimate(value, (center - margin) / scale, (center + margin) / scale)
-    margin = Z * _compute_standard_error(influence)
+    margin = _compute_t_margin(influence)
     return Estimate(value, value - margin, value + margin)
 
 
 def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> Difference:
     """Compares two models on the same rows, given in the same order.
 
-    Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: normal
-    approximation of the paired difference, which needs about 30 rows; below MIN_ROWS, an exact permutation test.
+    Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: a paired
+    t-test and its interval; below MIN_ROWS, the p-value comes from an exact permutation test.
     """
     before, old_influence = _compute_ratio(metric, old)
     after, new_influence = _compute_ratio(metric, new)
@@ -106,11 +106,10 @@ def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> 
         return Difference(
             change, max(-1.0, center - margin), min(1.0, center + margin), compute_mcnemar_p_value(gained, lost)
         )
-    error = _compute_standard_error(new_influence - old_influence)
-    p_value = math.erfc(abs(change) / error / math.sqrt(2)) if error else float(change == 0)
-    if len(new) < MIN_ROWS:
-        p_value = _run_permutation_test(metric, old, new)
-    return Difference(change, change - Z * error, change + Z * error, p_value)
+    influence = new_influence - old_influence
+    p_value = _run_permutation_test(metric, old, new) if len(new) < MIN_ROWS else _run_t_test(change, influence)
+    margin = _compute_t_margin(influence)
+    return Difference(change, change - margin, change + margin, p_value)
 
 
 def compute_mcnemar_p_value(gained: int, lost: int) -> float:
@@ -142,6 +141,22 @@ def compute_chance_accuracy(lines: Sequence[Line]) -> float | None:
     if counts.max() == len(lines) or any(line["choices"] != lines[0]["choices"] for line in lines):
         return random_accuracy
     return max(random_accuracy, float(counts.max() / len(lines)))
+
+
+def _compute_t_margin(influence: np.ndarray) -> float:
+    """Returns half the width of a 95% t interval."""
+    from scipy import stats
+
+    error = _compute_standard_error(influence)
+    return error * float(stats.t.isf(SIGNIFICANCE / 2, len(influence) - 1)) if error else 0.0
+
+
+def _run_t_test(change: float, influence: np.ndarray) -> float:
+    """Returns the two-sided p-value of a paired difference."""
+    from scipy import stats
+
+    error = _compute_standard_error(influence)
+    return 2 * float(stats.t.sf(abs(change) / error, len(influence) - 1)) if error else float(change == 0)
 
 
 def _run_permutation_test(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> float:

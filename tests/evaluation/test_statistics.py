@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from raylm.evaluation.statistics import (
     METRICS,
@@ -60,6 +61,18 @@ def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
         (-0.232861, 0.045628, 0.187016), abs=1e-3
     )  # ttest_rel
     assert compare_paired(PERPLEXITY, old, new).value == pytest.approx(np.exp(after.mean()) - np.exp(before.mean()))
+
+
+def test_ten_rewards_get_a_t_interval() -> None:
+    """The normal distribution would call this difference significant, with p = 0.036."""
+    rewards = [1.7, -0.3] * 5
+    lines = [{"reward": reward} for reward in rewards]
+    expected = stats.ttest_1samp(rewards, 0)
+    difference = compare_paired(METRICS["reward"], [{"reward": 0}] * 10, lines)
+    assert difference.p_value == pytest.approx(expected.pvalue)
+    assert difference.p_value > 0.05
+    for found in (difference, estimate_metric(METRICS["reward"], lines)):
+        assert (found.low, found.high) == pytest.approx(tuple(expected.confidence_interval()))
 
 
 def test_a_loss_counts_each_token_once() -> None:
