@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Annotated, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, ValueT, convert_path
 
@@ -50,15 +50,19 @@ class SourceConfig(BaseConfig):
     are joined, and can be missing in a row: {question: [context, problem]}."""
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
-    next epoch."""
-    config: str | None = None
-    """Configuration (subset) of a hub dataset."""
-    split: str = "train"
-    """Split of a hub dataset, such as `train[:10%]` or `train+test`."""
-    revision: str | None = None
-    """Branch, tag or commit of a hub dataset."""
-    streaming: bool = True
-    """Stream a hub dataset instead of downloading it first. Parts of splits are always downloaded."""
+    next epoch. Only for `data.train`."""
+    config: str | None = Field(default=None, min_length=1)
+    """Config (subset) of a Hub dataset or folder, as declared in its README.md."""
+    split: str | None = Field(default=None, min_length=1)
+    """Split of a Hub dataset or folder, such as `test`, `train[:10%]` or `train+validation`. If the dataset has splits,
+    the default is `train`, but evaluation requires an explicit split."""
+    revision: str | None = Field(default=None, min_length=1)
+    """Branch, tag or commit of a Hub dataset."""
+
+    def refuse(self, *names: str, reason: str) -> None:
+        """Raises ValueError if any of these settings is set. reason: completes "`name` has no effect …"."""
+        for name in self.model_dump(include=set(names), exclude_defaults=True):
+            raise ValueError(f"`{name}` has no effect {reason}. Remove it")
 
 
 class EvalSourceConfig(SourceConfig):
@@ -122,22 +126,30 @@ def _refuse_objects(value: ValueT) -> ValueT:
     return value
 
 
-Sources = Annotated[
+def _refuse_weights(sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
+    for source in sources:
+        source.refuse("weight", reason="outside data.train")
+    return sources
+
+
+TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
 ]
+Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
     tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
+    AfterValidator(_refuse_weights),
 ]
 
 
 class DataConfig(BaseConfig):
     """Datasets, and how their rows become packed sequences of tokens."""
 
-    train: Sources = Field(min_length=1)
+    train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
     """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""
@@ -168,10 +180,10 @@ class DataConfig(BaseConfig):
     every token."""
     max_seq_len: int = Field(default=1024, ge=8)
     """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
-    truncation: Literal["drop", "keep_start", "keep_end", "split"] = "drop"
-    """What happens to a sequence longer than `max_seq_len`. `drop`: it is skipped and counted. `keep_start`: it ends
-    after the last assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept.
-    `split`: plain text is split into several sequences."""
+    truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
+    """What happens to a sequence longer than `max_seq_len`. `split`: plain text is split into several sequences, and
+    other rows are skipped and counted. `drop`: plain text is skipped too. `keep_start`: it ends after the last
+    assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept."""
     packing: bool = True
     """Pack several sequences into one, without padding. Attention never crosses from one sequence to another."""
     shuffle: bool = True
@@ -191,7 +203,8 @@ class DataConfig(BaseConfig):
     """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
     directory."""
     max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
-    """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens). The run stops above it."""
+    """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens) in each dataset. The run
+    stops above it."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
     """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
     in several windows, each a sample of every dataset. A run's memory depends on this size, not on the size of
@@ -234,10 +247,4 @@ class DataConfig(BaseConfig):
         for name in self.eval_names:
             if self.eval_names.count(name) > 1:
                 raise ValueError(f"eval has two datasets with the name {name}. Set `name` of one of them")
-        return self
-
-    @model_validator(mode="after")
-    def check_split(self) -> Self:
-        if self.truncation == "split" and self.loss_on == "last_assistant":
-            raise ValueError("truncation=split is for plain text, so it excludes loss_on=last_assistant")
         return self

@@ -1,7 +1,7 @@
 """Loads a configuration in which datasets are Python objects, such as a `ray.data.Dataset` or a list of rows.
 
 A configuration is frozen, written to files and sent to workers, so it cannot hold an object. It gets a placeholder as
-the path, and is validated before any row is read. Then the object is written to a file (copies.py), whose path replaces
+the path, and is validated before any row is read. Then the object is saved in a folder (copies.py), whose path replaces
 the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
 """
 
@@ -54,6 +54,11 @@ class DataObject:
     def is_lazy(self) -> bool:
         """Whether its rows are computed when they are read, so that they may differ each time."""
         return find_object_type(self.value) in LAZY_TYPES
+
+    @property
+    def is_on_ray(self) -> bool:
+        """Whether it's a `ray.data.Dataset`."""
+        return find_object_type(self.value) == "ray.data.Dataset"
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +152,10 @@ class _ObjectFinder:
         if isinstance(value, Mapping):  # a DatasetDict
             remedy = f"Choose one, such as dataset[{str(next(iter(value), 'train'))!r}]."
             raise ConfigError(data_object.where, f"has the splits {', '.join(map(str, value))}.", remedy)
+        for name in ("config", "split", "revision"):
+            if section.get(name) is not None:
+                remedy = "Remove it, and select the rows in Python."
+                raise ConfigError(data_object.where, f"`{name}` has no effect on a Python object.", remedy)
         self.objects[data_object.placeholder] = data_object
         section["path"] = data_object.placeholder
         if source_class is EvalSourceConfig and not section.get("name"):

@@ -5,24 +5,24 @@ JSON Lines are split but not parsed here: the workers that render the rows parse
 returned as rows too, so that the driver can report the first one in file order, whichever task finishes first.
 """
 
-import base64
 import csv
 import io
 import itertools
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO
-
-from pydantic import JsonValue
 
 from raylm.data.formats.parse import LMFLOW_TYPES
 from raylm.data.schema import DECODER, RowProblem, as_row_problem
 from raylm.data.sources.files import get_suffix, open_bytes
-from raylm.errors import first_line, suggest_name
+from raylm.data.sources.spreadsheets import read_sheet
+from raylm.data.sources.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
+from raylm.errors import DataError, suggest_name
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, get_scheme, open_random_access
+from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, open_random_access
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -32,8 +32,6 @@ PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
 PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
-_HEADER_CHARS = 2**16
-"""Characters of a CSV file's first line that determine its separator."""
 _MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
 """A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
 _LMFLOW = re.compile(rf'\s*\{{(?:{_MEMBER},)*\s*"instances"\s*:\s*\[')
@@ -50,7 +48,7 @@ class RawRow:
     """A row of a file.
 
     index: from 0; -1 for a problem of the whole file.
-    line: from 1; 0 for files without lines.
+    line: from 1; 0 for files without lines. In a CSV file, it's the row number that a spreadsheet shows.
     text: the row as JSON; None if there is a problem.
     format: format of the rows according to the file, or "".
     unread: whether the disk or the network failed, so that reading the file again may succeed.
@@ -66,26 +64,21 @@ class RawRow:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Options of a hub dataset."""
+    """Which rows of a file to read: indices from `start` up to, but excluding, `stop`."""
 
-    config: str | None = None
-    split: str = "train"
-    revision: str | None = None
-    streaming: bool = True
     start: int = 0
     stop: int | None = None
 
 
 def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
     """Yields the rows of a dataset file in order, including those with problems."""
+    options = options or ReadOptions()
     try:
         with as_os_error():
-            if get_scheme(path) == "hf":
-                yield from _read_hub(path, options or ReadOptions())
-            elif reader := READERS.get(get_suffix(path)):
-                yield from reader(path)
-            else:
+            reader = READERS.get(get_suffix(path))
+            if reader is None:
                 raise RowProblem(f"has no known file extension ({', '.join(READERS)}).", "Rename or convert it.")
+            yield from itertools.islice(reader(path), options.start, options.stop)
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
@@ -94,6 +87,21 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
+
+
+def count_rows(path: str) -> int:
+    """Returns the number of rows in a file. Reads all of it, unless it's Parquet. Raises DataError."""
+    if get_suffix(path) == ".parquet":
+        import pyarrow.parquet as pq
+
+        with suppress(OSError), as_os_error(), open_random_access(path) as stream:  # `read_rows` explains a failure
+            return int(pq.read_metadata(stream).num_rows)
+    num_rows = 0
+    for row in read_rows(path):
+        if row.index < 0:
+            raise DataError(format_path(path), row.problem)
+        num_rows += 1
+    return num_rows
 
 
 def format_position(path: str, index: int, line: int) -> str:
@@ -106,6 +114,8 @@ def format_position(path: str, index: int, line: int) -> str:
         return f"{path}: row {index}"
     if get_suffix(path) == ".json":
         return f"{path}: instance {index} (line {line})"
+    if get_suffix(path) in (".csv", ".tsv"):
+        return f"{path}: row {line}"
     return f"{path}: line {line}"
 
 
@@ -207,33 +217,15 @@ def _skip_space(text: str, offset: int) -> int:
 
 
 def _read_csv(path: str) -> Iterator[RawRow]:
-    """Yields the rows of a CSV or TSV file with column names. Spreadsheets separate the columns of a CSV file with
-    commas, semicolons or tabs: the separator is the one that gives the first line the most columns."""
     csv.field_size_limit(MAX_ROW_BYTES)
+    separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
     with open_bytes(path) as stream:
         text = io.TextIOWrapper(stream, encoding="utf-8-sig", newline="")
-        header = text.readline()
-        separators = "\t" if get_suffix(path) == ".tsv" else ",;\t"
-        separator = max(
-            separators, key=lambda candidate: len(next(csv.reader([header[:_HEADER_CHARS]], delimiter=candidate), []))
-        )
-        rows = csv.reader(itertools.chain([header], text), delimiter=separator, strict=True)
-        try:
-            names = next(rows, [])
-            if len(set(names)) != len(names):
-                raise RowProblem("two columns have the same name.", "Rename one.")
-            index = 0
-            line = rows.line_num + 1
-            for values in rows:
-                if values:
-                    if len(values) == len(names):
-                        yield RawRow(index, line, json.dumps(dict(zip(names, values, strict=True)), ensure_ascii=False))
-                    else:
-                        yield RawRow(index, line, None, f"has {len(values)} values for {len(names)} columns.")
-                    index += 1
-                line = rows.line_num + 1
-        except csv.Error as error:
-            raise RowProblem(f"line {rows.line_num}: {error}.") from None
+        for index, (number, row) in enumerate(read_sheet(text, separators)):
+            if isinstance(row, RowProblem):
+                yield RawRow(index, number, None, str(row))
+            else:
+                yield RawRow(index, number, json.dumps(row, ensure_ascii=False))
 
 
 def _read_text(path: str) -> Iterator[RawRow]:
@@ -277,72 +269,35 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
     stream.seek(0)
 
 
-def read_record_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator[RawRow]:
-    numbers = itertools.count()
+def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 0) -> Iterator[RawRow]:
+    """Yields exactly one RawRow for each row of a table. first_index: index of the first row in its file."""
+    indices = itertools.count(first_index)
     for batch in batches:
-        size = 64 if batch.nbytes <= MAX_ROW_BYTES else 1
-        for start in range(0, batch.num_rows, size):
-            part = batch.slice(start, size)
-            if size == 1 and part.nbytes > MAX_ROW_BYTES:
-                yield RawRow(next(numbers), 0, None, _describe_long_row())
-            else:
-                yield from map(_to_raw_row, part.to_pylist(), numbers)
+        if batch.nbytes <= MAX_ROW_BYTES:
+            try:
+                yield from map(_to_raw_row, iterate_table(batch), indices)
+            except RowProblem as problem:  # with the column names, so it affects every row
+                yield from (RawRow(next(indices), 0, None, str(problem)) for _ in range(batch.num_rows))
+        elif batch.num_rows == 1:
+            yield RawRow(next(indices), 0, None, _describe_long_row())
+        else:  # one at a time, so that a huge row never becomes a Python object
+            for start in range(batch.num_rows):
+                yield from read_record_batches([batch.slice(start, 1)], next(indices))
 
 
 def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
-    """Returns a row of a columnar file as JSON. Structs contain null for each key that a row lacks; these keys are
-    removed."""
     try:
-        text = json.dumps(
-            {key: drop_nulls(value) for key, value in row.items()},
-            ensure_ascii=False,
-            allow_nan=False,
-            default=encode_image_bytes,
-        )
-    except (TypeError, ValueError) as error:
-        return RawRow(index, 0, None, f"contains a value that JSON does not support: {error}.")
+        converted = convert_row(row)
+    except RowProblem as problem:
+        return RawRow(index, 0, None, str(problem))
+    text = str(row[JSON_COLUMN]) if row.keys() == {JSON_COLUMN} else dump_row(converted)
     if len(text) > MAX_ROW_BYTES:
         return RawRow(index, 0, None, _describe_long_row())
     return RawRow(index, 0, text)
 
 
-def encode_image_bytes(value: object) -> str:
-    """Returns the content of an image in a column as text. Raises TypeError for other values."""
-    if isinstance(value, bytes):
-        return f"data:;base64,{base64.b64encode(value).decode()}"
-    raise TypeError(f"{type(value).__name__} {value!r:.40}")
-
-
 def _describe_long_row() -> str:
     return f"is longer than {MAX_ROW_BYTES // 2**20} MiB. Split or remove it."
-
-
-def drop_nulls(value: JsonValue) -> JsonValue:
-    """Returns the value of a column without the nulls that a struct has for the keys that a row lacks."""
-    if isinstance(value, dict):
-        return {key: drop_nulls(inner) for key, inner in value.items() if inner is not None or key == "content"}
-    if isinstance(value, list):
-        return [drop_nulls(inner) for inner in value]
-    return value
-
-
-def _read_hub(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    """Yields the rows of a hub dataset, `hf://org/name`, or of a local folder with the same layout, using
-    `datasets`."""
-    import datasets
-
-    try:
-        dataset = datasets.load_dataset(
-            path.removeprefix("hf://"),
-            options.config,
-            split=options.split,
-            revision=options.revision,
-            streaming=options.streaming and "[" not in options.split,
-        )
-        for index, row in enumerate(dataset):
-            yield _to_raw_row(row, index)
-    except (FileNotFoundError, ConnectionError, ValueError, datasets.exceptions.DatasetsError) as error:
-        raise RowProblem(f"cannot be loaded: {first_line(error)}") from None
 
 
 READERS: dict[str, Callable[[str], Iterator[RawRow]]] = {

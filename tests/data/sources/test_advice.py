@@ -29,6 +29,7 @@ from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError
 from tests.data.support import bot, chat, user
+from tests.tables import save_object
 
 Row = dict[str, Any]
 SYSTEM = "You are a harbor guide."
@@ -80,7 +81,6 @@ LAYOUTS: list[Row] = [
     {"problem": QUESTION, "solution": THOUGHT, "final_answer": ANSWER},
     {"src": QUESTION, "tgt": ANSWER},
     {"Question": QUESTION, "Complex_CoT": THOUGHT, "Response": ANSWER},
-    {"context": CONTEXT, "question": QUESTION, "answers": {"text": [ANSWER], "answer_start": [3]}},
     {"prompt": [*HISTORY, user(QUESTION)], "response": ANSWER},
     {"messages": [user(QUESTION)], "response": ANSWER},
     {**chat(QUESTION, ANSWER), "context": CONTEXT},
@@ -191,7 +191,7 @@ def test_advice_brings_all_content_and_no_metadata_to_the_model(row: Row, tokeni
 
 
 def test_advice_for_a_python_object_is_python_and_does_not_name_its_copy(tokenizer: Any, tmp_path: Path) -> None:
-    copy = str(write(tmp_path / "train-0-5d41402abc4b2a76.jsonl", [{"customer": QUESTION, "reply": ANSWER}]))
+    copy = str(save_object([{"customer": QUESTION, "reply": ANSWER}], tmp_path))
     advice = advice_for({"path": copy, "weight": 2}, tokenizer)
     assert advice == "{'path': YOUR_DATA, 'weight': 2.0, 'columns': {'prompt': 'customer', 'response': 'reply'}}"
 
@@ -281,7 +281,7 @@ def test_columns_can_name_a_question_for_a_reward_function() -> None:
 
 def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
     with pytest.raises(RowProblem, match="columns"):
-        PromptParser("auto", {}, "auto", {}, None, "last").parse({"query": QUESTION, "input": None})
+        PromptParser("auto", {}, "auto", {}, None, "last").parse({"problem": QUESTION, "input": None})
 
 
 def test_an_empty_cell_is_reported_with_the_name_of_its_column() -> None:
@@ -335,7 +335,9 @@ def test_advice_keeps_short_parts(row: Row, tokenizer: Any, tmp_path: Path) -> N
 
 
 def test_a_few_long_values_are_not_content(tokenizer: Any, tmp_path: Path) -> None:
-    rows = [{"text": ANSWER, "shelf": shelf} for shelf in ("all that has no other place", "sea", "sky", "land")]
+    rows = [
+        {**chat(QUESTION, ANSWER), "shelf": shelf} for shelf in ("all that has no other place", "sea", "sky", "land")
+    ]
     assert train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
 
 
