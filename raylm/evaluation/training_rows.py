@@ -1,7 +1,7 @@
 """Searches the rows that a run has trained on for the rows of an evaluation.
 
-The run has recorded the positions of its rows (runs/row_log.py), and held-out.jsonl has those of the held-out rows. So
-nothing is tokenized or split again. The texts are read from the data files, which must still have the same content.
+The run has recorded the positions of its rows (runs/row_log.py), so nothing is tokenized or split again. The texts are
+read from the data files, which must still have the same content.
 """
 
 import logging
@@ -60,24 +60,21 @@ def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedR
     return rows
 
 
-def convert_questions(questions: Sequence[Question], *, has_template: bool = True) -> EvaluatedRows:
-    """Returns the questions of a task as rows that can be searched for. has_template: see EvaluatedRows."""
+def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
+    """Returns the questions of a task as rows that can be searched for."""
     rows = []
     for question in questions:
         prompt = question.prompts[0]
         text = prompt if isinstance(prompt, str) else join_user_messages(prompt)
         answer = question.choices[question.expected]
         rows.append(ComparedRow(question.id, f"question {question.id}", RowText(text, answer)))
-    return EvaluatedRows(rows, has_template)
+    return EvaluatedRows(rows, has_template=True)
 
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
     """Returns the rows of a dataset, without the malformed ones. files: those that the rows name."""
-    converted = []
-    for row in rows:
-        if compared := read_compared_row(row.number, row.raw, files[row.file], role_map):
-            converted.append(compared)
-    return EvaluatedRows(converted)
+    converted = (read_compared_row(row.number, row.raw, files[row.file], role_map) for row in rows)
+    return EvaluatedRows([row for row in converted if row])
 
 
 def search_training_rows(

@@ -63,6 +63,8 @@ dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the
 content_columns: see ParsedRow. Set only for the first sequence of a row.
 """
 
+OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
+
 TOKENS_SCHEMA = pa.schema(
     [
         *HEAD_SCHEMA,
@@ -229,7 +231,7 @@ class RowTokenizer:
         if rendering.dropped:
             omitted.append(rendering.dropped)
         if longest > limit and len(kept) < len(encoded):
-            omitted.append("assistant turns beyond data.max_seq_len")
+            omitted.append(OMITTED_TURNS)
         if any(tokens.is_joined for tokens in encoded if isinstance(tokens, TokenSequence)):
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
