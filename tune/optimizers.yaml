@@ -11,6 +11,7 @@ base:
     sample: 0.1  # a random tenth of the rows, chosen by run.seed
   training:
     method: full
+    num_epochs: 1
     global_batch_size: 16
     micro_batch_size: 4
   schedule: {name: constant, warmup_steps: 10}

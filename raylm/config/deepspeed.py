@@ -8,7 +8,6 @@ what a step computes.
 
 import json
 import logging
-import math
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -340,16 +339,7 @@ def _translate_accumulation(
     user_size = settings.get("training.micro_batch_size", 1)
     size = values.get("train_micro_batch_size_per_gpu", user_size)
     if isinstance(steps, int) and isinstance(size, int):
-        global_size = _round_up(steps * size * num_workers, user_size, num_workers)
-        yield StatedSetting(_ACCUMULATION, "training.global_batch_size", global_size)
-
-
-def _round_up(global_size: int, micro_batch_size: object, num_workers: int) -> int:
-    """Returns the next global batch size that all workers can fill. Ignores an invalid micro-batch size."""
-    if not isinstance(micro_batch_size, int) or micro_batch_size < 1:
-        return global_size
-    multiple = micro_batch_size * num_workers
-    return math.ceil(global_size / multiple) * multiple
+        yield StatedSetting(_ACCUMULATION, "training.global_batch_size", steps * size * num_workers)
 
 
 def _translate_offloading(values: Mapping[str, Any]) -> Iterator[StatedSetting]:

@@ -149,8 +149,8 @@ class EvaluateConfig(ActorPlacementConfig):
     allow_special_tokens: bool = False
     """For losses, turn the names of control tokens in messages into control tokens, as `data.allow_special_tokens`."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum number of tokens of a row. Longer ones are counted and not scored. Default: the longest that the
-    model or its server accepts."""
+    """Maximum number of tokens of a row. Longer plain text is scored in pieces; other long rows are counted and
+    skipped. Default: the longest that the model or its server accepts."""
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Precision of the arithmetic, as `training.precision`."""
     num_replicas: int = Field(default=1, ge=1)

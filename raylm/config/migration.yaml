@@ -121,7 +121,7 @@ TRL:
   dataset_test_split: "`data.eval`, with `split` for each dataset"
   chat_template_path: "`data.template`"
   max_length, max_seq_length: "`data.max_seq_len`"
-  packing: "`data.packing`, which is true by default"
+  packing: "`data.packing`, which is on by default except for small datasets"
   assistant_only_loss, completion_only_loss: "`data.loss_on=assistant`, the default with any chat template; false: `data.loss_on=all`"
   use_peft, peft_config: "`training.method=lora`, and the section `lora`"
   load_in_4bit: "`training.method=qlora`"

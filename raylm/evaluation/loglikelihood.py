@@ -16,6 +16,7 @@ from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.packing import pack_best_fit
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.evaluation.tasks import Question, SourceRow, build_messages
@@ -63,7 +64,7 @@ class LoglikelihoodScorer(ABC):
         raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
         sequences = self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist()
         lines = {row.number: _start_line(row) for row in rows}
-        sampled_ids = {row.number for row in rows if row.is_sampled}
+        rows_by_id = {row.number: row for row in rows}
         sample_turns = {}
         ids_by_row: dict[int, list[int]] = {}
         groups = []
@@ -81,6 +82,11 @@ class LoglikelihoodScorer(ABC):
                 line["drops_thinking"] = True
             ids = np.array(sequence["input_ids"], np.int32)
             mask = np.array(sequence["loss_mask"], bool)
+            has_prompt = not mask[1:].all()
+            if line["id"] in ids_by_row and not has_prompt:
+                line.setdefault("split_at_bytes", []).append(line["bytes"])
+            elif has_prompt or not self._is_document(rows_by_id[line["id"]]):
+                line["loss_on"] = self._config.loss_on
             tokens = TokenSequence(ids, mask, tuple(sequence["images"] or ()))
             scored_ids = tokens.input_ids[tokens.loss_mask]
             ids_by_row.setdefault(line["id"], []).extend(scored_ids.tolist())
@@ -88,7 +94,7 @@ class LoglikelihoodScorer(ABC):
             groups.append([tokens])
             group_lines.append(line)
             parts = None if tokens.images else split_last_turn(ids, mask)
-            if parts and line["id"] in sampled_ids:
+            if parts and rows_by_id[line["id"]].is_sampled:
                 sample_turns[line["id"]] = parts
         for line, (likelihood,) in zip(group_lines, self._compute_likelihoods(groups), strict=True):
             line["nats"] -= likelihood.log_likelihood
@@ -188,6 +194,10 @@ class LoglikelihoodScorer(ABC):
             boundary = min(len(prompt_ids), len(all_ids) - 1)  # the completion can merge with the prompt's last token
             pairs.append((np.array(prompt_ids[:boundary], np.int32), np.array(all_ids[boundary:], np.int32)))
         return pairs
+
+    def _is_document(self, row: SourceRow) -> bool:
+        parsed = parse_text(row.raw.text or "", row.raw.format, self._files[row.file], self._config.role_map)
+        return parsed.kind in ("text", "tokens")
 
     def _describe_tokens(self, ids: list[int]) -> Line:
         """Returns the number of scored tokens, and a digest that shows whether another model has the same ones."""

@@ -112,7 +112,7 @@ def summarize_results(
     results: list[TaskResult] = []
     for task in tasks:
         trained = trained_ids.get(task, ()) if others else ()
-        results += _summarize_task(task, {name: lines[task] for name, lines in models.items()}, metrics, trained)
+        results += _summarize_task(task, _select_task(models, task), metrics, trained)
     return _add_verdicts(results)
 
 
@@ -121,12 +121,27 @@ def find_unused(models: Mapping[str, Results]) -> Unused:
     unused: Unused = {}
     for task in dict.fromkeys(task for results in models.values() for task in results):
         ids = dict.fromkeys(line["id"] for results in models.values() for line in results.get(task, ()))
-        for model, results in models.items():
-            lines = {line["id"]: line for line in results.get(task, ())}
+        for model, task_lines in _select_task(models, task).items():
+            lines = {line["id"]: line for line in task_lines}
             missing = {"error": "only the other model has a result.", "error_kind": "missing"}
             if groups := group_unused(lines.get(row, {"id": row, **missing}) for row in ids):
                 unused.setdefault(task, {})[model] = groups
     return unused
+
+
+def _select_task(models: Mapping[str, Results], task: str) -> dict[str, list[Line]]:
+    """Returns each model's results for a task. A split loses context, so it's an error unless all models share it."""
+    selected = {model: [dict(line) for line in results.get(task, ())] for model, results in models.items()}
+    split_lines = [line for lines in selected.values() for line in lines if "split_at_bytes" in line]
+    counts = Counter((line["id"], *line["split_at_bytes"]) for line in split_lines)
+    for line in split_lines:
+        if counts[(line["id"], *line["split_at_bytes"])] < len(models):
+            line["error_kind"] = "too_long"
+            line["error"] = (
+                "is too long, and the models split it differently. If they share a tokenizer, set max_seq_len to the "
+                "shorter context. Otherwise, use shorter rows."
+            )
+    return selected
 
 
 def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
@@ -205,7 +220,11 @@ def _find_problem(metric: str, old: Sequence[Line], new: Sequence[Line]) -> str:
     """Returns `TaskResult.problem` for two models' results on the same rows."""
     if not _have_same(old, new, "drops_thinking"):
         return "only one model's chat template keeps the thinking. Remove it from the rows, or compare with rewards"
-    if METRICS[metric].size == "tokens" and not _have_same_tokens(old, new):
+    if _have_same_tokens(old, new):
+        return ""
+    if not _have_same(old, new, "loss_on") or any(line.get("loss_on") == "all" for line in new):
+        return "the two losses may cover different text. Evaluate both models with loss_on=assistant"
+    if METRICS[metric].size == "tokens":
         return f"{metric} of different tokens is not comparable, but nll_per_byte is"
     return ""
 

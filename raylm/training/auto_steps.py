@@ -23,6 +23,8 @@ _STEPS_PER_RUN = 200
 """Epochs are added until a run has about this many steps."""
 _MAX_EPOCHS = 5
 """With more, a model would mostly memorize a tiny dataset."""
+_LARGE_DATASET_TOKENS = _STEPS_PER_RUN * FULL_BATCH_SIZE * 1024
+"""A dataset this large gets full batches and one epoch, whatever `data.max_seq_len` is."""
 _SETTINGS = ("training.global_batch_size", "training.num_epochs", "data.packing")
 
 
@@ -42,19 +44,22 @@ def measure_epoch(table: "TokenTable", *, scale: float) -> EpochSize:
 
 def choose_steps(config: TrainConfig, size: EpochSize) -> TrainConfig:
     """Returns the configuration with `auto` resolved in the batch size, the epochs and packing."""
+    if size.num_tokens >= _LARGE_DATASET_TOKENS:
+        return _replace_auto(config, batch_size=FULL_BATCH_SIZE, num_epochs=1, packing=True)
     num_packed = size.num_tokens / config.packed_length
     packing = config.data.packing
     if packing == "auto":
         # An explicit batch size always counts packed sequences, so that its meaning doesn't depend on the data.
         packing = config.training.global_batch_size != "auto" or num_packed >= _STEPS_PER_EPOCH
     num_sequences = num_packed if packing else size.num_examples
-    batch_size = max(1, round(num_sequences / _STEPS_PER_EPOCH))
-    # Where `auto` turns packing off, a step is already smaller than one packed sequence.
-    if packing or config.data.packing is False:
+    batch_size = max(1, num_sequences / _STEPS_PER_EPOCH)  # rounded last, so that more data never adds an epoch
+    if config.training.global_batch_size != "auto":
+        batch_size = config.training.global_batch_size
+    elif packing or config.data.packing is False:  # otherwise, a step is already smaller than one packed sequence
         batch_size = min(batch_size, FULL_BATCH_SIZE)
-    epoch_steps = min(size.num_examples, max(_STEPS_PER_EPOCH, num_packed / FULL_BATCH_SIZE))
+    epoch_steps = num_sequences / batch_size
     num_epochs = min(math.ceil(_STEPS_PER_RUN / max(1, epoch_steps)), _MAX_EPOCHS)
-    return _replace_auto(config, batch_size=batch_size, num_epochs=num_epochs, packing=packing)
+    return _replace_auto(config, batch_size=round(batch_size), num_epochs=num_epochs, packing=packing)
 
 
 def pin_steps(config: TrainConfig, earlier: Mapping[str, Any]) -> TrainConfig:

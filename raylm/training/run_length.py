@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FEW_STEPS = 10
-"""Runs with fewer steps get a warning."""
+_FEW_STEPS_PER_EPOCH = 10
+_FEW_STEPS = 50
+"""A run gets a warning if it's below both limits."""
 SAMPLE_SEQUENCES = 65_536
 """Maximum number of sequences that are packed for an estimate. Packing a million takes seconds per epoch."""
 _SAFETY_FACTOR = 2
@@ -169,7 +170,7 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
             training.max_steps,
             training.max_epochs,
         )
-    elif num_steps < FEW_STEPS and training.max_steps is None:
+    elif num_steps < min(_FEW_STEPS, _FEW_STEPS_PER_EPOCH * training.max_epochs) and training.max_steps is None:
         logger.warning("The run has only %s, so the model learns little. %s", steps, _suggest_more_steps(config))
     if warmup > num_steps:
         logger.warning(
@@ -190,10 +191,11 @@ def warn_about_idle_workers(config: TrainConfig) -> None:
         return
     logger.warning(
         "A step has work for only %d of %d workers. This doesn't affect the results. Use fewer workers if the model "
-        "fits, or set training.global_batch_size=%d if you have enough data for larger steps.",
+        "fits, or set training.global_batch_size=%d%s if you have enough data for larger steps.",
         num_busy,
         num_workers,
         num_workers * training.micro_batch_size,
+        "" if config.data.packing else " data.packing=false",
     )
 
 
@@ -222,8 +224,10 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
 def _suggest_more_steps(config: TrainConfig) -> str:
     batch_size = config.training.sequences_per_step
     epochs = f"training.num_epochs ({config.training.max_epochs})"
+    if config.data.packing and not config.objective.is_online:
+        return (
+            f"Set data.packing=false, so that training.global_batch_size ({batch_size}) counts rows, or raise {epochs}."
+        )
     if batch_size > 1:
         return f"Lower training.global_batch_size ({batch_size}), or raise {epochs}."
-    if config.data.packing and not config.objective.is_online:
-        return f"Set data.packing=false, so that a step has fewer rows, or raise {epochs}."
     return f"Raise {epochs}."

@@ -165,7 +165,7 @@ def test_values_of_the_file_become_settings(
         (
             {"gradient_accumulation_steps": 1, "train_micro_batch_size_per_gpu": 1},
             "training.micro_batch_size=2",
-            {"training.global_batch_size": 4},
+            {"training.global_batch_size": 2},
             "training.micro_batch_size=1, but the run uses 2",
         ),
         (

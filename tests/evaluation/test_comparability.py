@@ -113,3 +113,31 @@ def test_a_row_is_too_long_even_if_its_first_turn_fits(other: Path, tmp_path: Pa
     rows = [{"messages": [user("who?"), answer, user("z" * length), answer]} for length in (1, 300)]
     (unused,) = evaluate(tmp_path / "e", other, rows).unused["rows"]["other"]
     assert (unused.kind, unused.ids) == ("too_long", [1])
+
+
+@pytest.mark.parametrize(("row", "outcome"), [(chat("who?", "z", "why?", "x"), "cannot tell"), (CHATS[0], "passes")])
+def test_losses_on_different_turns_get_no_verdict(tiny_model_dir: Path, tmp_path: Path, row: Any, outcome: str) -> None:
+    results = [
+        evaluate(tmp_path / on, tiny_model_dir, [row] * 10, loss_on=on) for on in ("assistant", "last_assistant")
+    ]
+    assert raylm.compare(*(result.folders["tiny-llama"] for result in results)).check.outcome == outcome
+
+
+@pytest.mark.parametrize(("row", "has_problem"), [(CHATS[0], True), ({"text": "hello z"}, False)])
+def test_losses_on_different_templates_get_no_verdict(
+    tiny_model_dir: Path, other: Path, tmp_path: Path, row: Any, has_problem: bool
+) -> None:
+    swap_tokens(other)
+    (other / "chat_template.jinja").write_text("<|im_start|>system\nBe nice.<|im_end|>\n" + CHATML)
+    (result,) = evaluate(tmp_path / "e", tiny_model_dir, [row], against=other, loss_on="all").results
+    assert ("loss_on=assistant" in result.problem) == has_problem
+
+
+def test_long_text_is_compared_only_if_it_is_split_alike(tiny_model_dir: Path, other: Path, tmp_path: Path) -> None:
+    config = json.loads((other / "config.json").read_text())
+    (other / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 32}))
+    run = write_run(tmp_path / "run", other, [{"text": "z" * length} for length in (10, 100)])
+    assert evaluate(tmp_path / "a", run).results[0].rows == 2
+    comparison = evaluate(tmp_path / "b", run, against=tiny_model_dir)
+    assert (comparison.results[0].rows, comparison.unused["held-out"]["run"][0].ids) == (1, [1])
+    assert evaluate(tmp_path / "c", run, against=tiny_model_dir, max_seq_len=32).results[0].rows == 2

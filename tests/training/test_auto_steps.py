@@ -59,10 +59,10 @@ def test_more_data_never_means_more_epochs_or_too_few_steps(length: int) -> None
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ("training.global_batch_size=8", (8, 3, True)),
+        ("training.global_batch_size=8", (8, 5, True)),
         ("training.num_epochs=1", (8, 1, False)),
         ("training.max_steps=1000", (8, None, False)),
-        ("data.packing=true", (1, 3, True)),
+        ("data.packing=true", (1, 5, True)),
         ("objective.name=dpo", (8, None, True)),
         ("objective.name=dpo training.global_batch_size=auto training.num_epochs=auto", (8, 3, False)),
         ("cluster.num_workers=3 run.seed=1", (8, 3, False)),
@@ -72,6 +72,22 @@ def test_more_data_never_means_more_epochs_or_too_few_steps(length: int) -> None
 def test_explicit_values_win_and_workers_change_nothing(settings: str, expected: Choice) -> None:
     stored = dump_stored_settings(choose_steps(load(settings), BANKING))
     assert get_choice(load_config(TrainConfig, stored)) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_examples", "expected"),
+    [
+        ("data.max_seq_len=32768", 50_000, (8, 1, True)),
+        ("data.max_seq_len=16384", 200_000, (8, 1, True)),
+        ("data.max_seq_len=32768", 632, (8, 3, False)),
+        ("data.packing=false", 10_000, (8, 1, False)),
+        ("data.packing=false training.global_batch_size=2", 632, (2, 1, False)),
+    ],
+)
+def test_data_is_repeated_only_if_it_is_small_and_has_few_steps(
+    settings: str, num_examples: int, expected: Choice
+) -> None:
+    assert get_choice(choose_steps(load(settings), EpochSize(num_examples, num_examples * 50))) == expected
 
 
 def test_overriding_the_objective_selects_its_defaults() -> None:
@@ -114,3 +130,4 @@ def test_idle_workers_get_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert not caplog.text
     warn_about_idle_workers(choose_steps(load("cluster.num_workers=9"), BANKING))
     assert "only 8 of 9 workers" in caplog.text
+    assert "training.global_batch_size=9 data.packing=false" in caplog.text

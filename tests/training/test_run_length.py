@@ -60,18 +60,20 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
     ("settings", "steps", "warning"),
     [
         (
-            [],
+            ["data.packing=false"],
             9,
             "The run has only 9 steps, so the model learns little. Lower training.global_batch_size (4), or raise ",
         ),
         (["training.global_batch_size=1", "training.micro_batch_size=1"], 9, "little. Set data.packing=false, so that"),
         (["training.global_batch_size=1", "training.micro_batch_size=1", "data.packing=false"], 9, "little. Raise "),
-        ([], 10, ""),
+        ([], 20, ""),
+        (["training.num_epochs=3"], 12, "Set data.packing=false, so that training.global_batch_size (4) counts rows"),
+        (["training.num_epochs=10"], 50, ""),
         (["training.max_steps=3"], 3, ""),
         (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
         (["schedule.warmup_steps=100"], 12, "longer than the run (12 steps), so the learning rate reaches only 12 %"),
-        (["schedule.warmup_steps=12"], 12, ""),
-        (["schedule.warmup_ratio=0.5"], 12, ""),
+        (["schedule.warmup_steps=20"], 20, ""),
+        (["schedule.warmup_ratio=0.5"], 20, ""),
     ],
 )
 def test_short_runs_and_long_warm_ups_are_reported(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raylm.runs.attempts import Attempt, append_attempt, describe_changes
-from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_checkpoint
+from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_checkpoint, list_checkpoints
 from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import read_overview
 from raylm.training.callbacks import Callback, Run, StepResult
@@ -78,6 +78,7 @@ def test_a_run_with_harder_rows_keeps_its_progress(
     lines = run_in_process(config, Rows(), start_from=find_newest_checkpoint(checkpoints), start=1, attempts=attempts)
     assert lines[-1]["step"] == last
     assert find_checkpoint(checkpoints, "best") == find_checkpoint(checkpoints, best)
+    assert list_checkpoints(checkpoints) == [find_checkpoint(checkpoints, step) for step in (1, last)]
     assert bool(describe_changes(*attempts)) == (name == "new rows")
     for attempt in attempts:
         append_attempt(tmp_path, attempt)

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raylm.data.formats.images import locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import rename_columns
@@ -25,7 +26,7 @@ class RowText:
     prompt: all user messages, or all of a plain text.
     completion: all other turns, with their tool calls. It is compared only in place of a prompt that is empty or fixed
     (words.py).
-    images: references of the images of the row. Rows with other images are different rows.
+    images: absolute paths or URLs of the row's images. Rows with other images are different rows.
     is_tokens: whether the row has only token ids. The texts then have these as words.
     system: the system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
     """
@@ -61,7 +62,7 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
         row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return None  # the commands that use the row report its problem
-    return _extract_text(row)
+    return _extract_text(row, file.path)
 
 
 def read_compared_row(number: int, raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ComparedRow | None:
@@ -75,7 +76,7 @@ def join_user_messages(messages: Sequence[Mapping[str, Any]]) -> str:
     return "\n".join(message["content"] for message in messages if message["role"] == "user")
 
 
-def _extract_text(row: ParsedRow) -> RowText:
+def _extract_text(row: ParsedRow, path: str) -> RowText:
     if row.kind == "text":
         return RowText(row.text)
     if row.kind == "text2text":
@@ -91,7 +92,7 @@ def _extract_text(row: ParsedRow) -> RowText:
         message for key in ("messages", "prompt", "chosen", "completion") for message in row.fields.get(key, ())
     ]
     turns = [_describe_turn(message) for message in messages if message["role"] not in ("system", "user")]
-    images = [str(image) for message in messages for image in message.get("images", ())]
+    images = [locate_image(str(image), path) for message in messages for image in message.get("images", ())]
     system = "\n".join(message["content"] for message in messages if message["role"] == "system")
     return RowText(join_user_messages(messages), "\n".join(turns), " ".join(images), system=system)
 

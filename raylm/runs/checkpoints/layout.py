@@ -214,13 +214,14 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
 
 
 def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
-    """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one."""
+    """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one of each score name."""
     checkpoints = list_checkpoints(root)
     keep = set(checkpoints[-keep_last:])
     if keep_best:
-        best = select_best_checkpoint(map(read_meta, checkpoints))
-        if best is not None:
-            keep.add(root / format_checkpoint_name(best.step))
+        metas = [read_meta(path) for path in checkpoints]
+        for name in {meta.metric for meta in metas}:
+            if best := select_best_checkpoint(meta for meta in metas if meta.metric == name):
+                keep.add(root / format_checkpoint_name(best.step))
     for path in checkpoints:
         if path not in keep:
             remove_checkpoint(path)

@@ -85,9 +85,8 @@ class Plan(ReadableResult):
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
     sequences = format_count(plan.sequences, "sequence")
-    packed = format_count(plan.packed_sequences_per_step, "packed sequence")
     examples = format_count(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "example")
-    step_size = f"{packed}, about {examples}"
+    step_size = f"about {examples} (batch size {plan.packed_sequences_per_step})"
     percent = 100 * plan.trainable_parameters / plan.parameters
     qualifier, source = {
         "cache": ("", "from the cache of tokenized rows"),

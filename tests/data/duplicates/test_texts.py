@@ -26,10 +26,11 @@ from tests.data.support import bot, call, chat, result, user
         ({"prompt": "a", "completion": "b", "label": True}, RowText("a", "b")),
         ({"text": "a b"}, RowText("a b")),
         ({"input_ids": [5, 6, 7], "labels": [-100, -100, 7]}, RowText("5 6", "7", is_tokens=True)),
-        ({**chat("<image>a", "b"), "images": ["cat.png"]}, RowText("\ufdd0a", "b", "cat.png")),
+        ({**chat("<image>a", "b"), "images": ["cat.png"]}, RowText("\ufdd0a", "b", "/data/cat.png")),
+        ({**chat("<image>a", "b"), "images": ["/data/cat.png"]}, RowText("\ufdd0a", "b", "/data/cat.png")),
         ({"messages": 3}, None),
         ([], None),
     ],
 )
 def test_rows(row: Any, expected: RowText | None) -> None:
-    assert read_row_text(RawRow(0, 1, json.dumps(row)), SourceFile("a.jsonl"), {}) == expected
+    assert read_row_text(RawRow(0, 1, json.dumps(row)), SourceFile("/data/a.jsonl"), {}) == expected

@@ -427,6 +427,7 @@ def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) ->
     automatic = ["training.global_batch_size=auto", "training.num_epochs=auto"]
     plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
     assert plan.steps == 240
+    assert "a step has about 2 examples (batch size 2)" in str(plan)
     assert "auto            training.global_batch_size=2 training.num_epochs=3 data.packing=false" in format_plan(plan)
 
 
