@@ -57,7 +57,7 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     values = _find_longest_values(rows)
     media = [name for name in values if is_media(name, values[name])]
     values = {name: value for name, value in values.items() if name not in media}
-    if prompt_use is None and not media and (classification := _suggest_classification(rows, values)):
+    if prompt_use is None and not media and (classification := _suggest_classification(rows, values)) is not None:
         return classification
     parts = _group_columns(rows, values, prompt_use)
     if not parts[_CHAT] and not any(is_messages(values[name]) for name in parts[CHOSEN]):
@@ -85,15 +85,18 @@ def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str
     return columns
 
 
-def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, str | tuple[str, ...]]:
-    """Returns the `columns` of a table of texts and their labels, or nothing for other tables."""
+def _suggest_classification(rows: Rows, values: Mapping[str, Any]) -> dict[str, str | tuple[str, ...]] | None:
+    """Returns the `columns` of a table of texts and labels: empty if the labels compete, None for other tables."""
     for name, value in values.items():
         if not isinstance(value, str) or read_name(name).part in COMPLETION_PARTS:
             continue
         if (name == "text" or _has_content(name, rows)) and (labels := find_label_columns(values, name)):
-            label = max(labels, key=lambda label: _is_words(values[label]))  # a class's name rather than its number
-            return {"prompt": name, "response": label if _is_always_set(label, rows) else (label,)}
-    return {}
+            if len({read_name(label).stem[0] for label in labels}) == 1:  # `label_text` spells out `label`
+                labels = [label for label in labels if _is_words(values[label])] or labels
+            if len(labels) > 1:
+                return {}
+            return {"prompt": name, "response": labels[0] if _is_always_set(labels[0], rows) else tuple(labels)}
+    return None
 
 
 def _find_longest_values(rows: Rows) -> dict[str, Any]:

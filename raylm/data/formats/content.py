@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.schema import ROLE_ALIASES, ROLES, parse_if_json
+from raylm.data.schema import MESSAGE_KEYS, ROLE_ALIASES, ROLES, RowProblem, format_as_text, parse_if_json
 
 SYSTEM = "system"
 TOOLS = "tools"
@@ -281,12 +281,18 @@ def is_messages(value: JsonValue) -> bool:
     return isinstance(value, list) and bool(value) and all(map(_is_message, value))
 
 
-def is_json_completion(value: JsonValue) -> bool:
-    """Returns whether a completion is trained as JSON, because it's neither text nor (malformed) messages."""
-    if isinstance(value, str | None) or is_messages(value):
-        return False
+def format_completion(value: JsonValue, key: str) -> JsonValue:
+    """Returns a number, an object or a list as JSON text, and null and messages unchanged.
+
+    Raises RowProblem for an object that only wraps the real completion.
+    """
     objects = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict)]
-    return not any("messages" in item or item.get("role", item.get("from")) in _ROLE_NAMES for item in objects)
+    if value is None or any(map(_is_meant_as_message, objects)):
+        return value
+    if any(map(_is_wrapped_text, objects)):
+        remedy = "Store only the text. To train on the JSON itself, store it as a string."
+        raise RowProblem(f"{key} wraps its text in an object with a type or a score.", remedy)
+    return format_as_text(value)
 
 
 def parse_container(value: JsonValue) -> JsonValue:
@@ -313,6 +319,19 @@ def _is_message(value: JsonValue) -> bool:
         return False
     has_text = "content" in value or "tool_calls" in value
     return ("role" in value and has_text) or ("from" in value and "value" in value)
+
+
+def _is_meant_as_message(item: dict[str, JsonValue]) -> bool:
+    """Tells messages, even malformed ones, from records such as a person's `role` or a transfer's `from`."""
+    role = item.get("role", item.get("from"))
+    if _is_message(item):
+        return "role" in item or role in _ROLE_NAMES or not item.keys() - MESSAGE_KEYS
+    return isinstance(item.get("messages"), list | str) or (role in ("assistant", "gpt") and "name" not in item)
+
+
+def _is_wrapped_text(item: dict[str, JsonValue]) -> bool:
+    is_content_part = item.get("type") == "text" and ("text" in item or item.keys() == {"type", "value"})
+    return is_content_part or item.keys() == {"text", "score"}
 
 
 def _find_part(word: str, words_of_parts: Mapping[str, str]) -> str:

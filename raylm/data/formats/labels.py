@@ -11,29 +11,34 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import PROMPT_PARTS, has_value, is_content, parse_container, read_name
+from raylm.data.formats.content import has_value, is_content, parse_container, read_name
 from raylm.data.schema import parse_if_json
 
+_CLEAR_LABELS = ("label", "labels", "intent", "sentiment")
+"""Names of columns that hold labels even next to metadata."""
 _LABEL_WORDS = (
-    "label labels class classes category categories intent sentiment emotion topic topics subject type kind genre "
-    "tag tags rating stars score level difficulty status"
+    "class classes category categories emotion topic topics subject type kind genre tag tags rating stars score level "
+    "difficulty status"
 )
-_ROW_ID = re.compile(r"(^|[\W_])(id|uid|uuid|idx|index|no|nr|number|row|split)([\W_]|$)|^#?$|^Unnamed: 0$", re.I)
-_DOCUMENT_WORDS = "heading headline chapter book doc chunk line words chars size repo site filepath"
-"""Last words in the names of columns that describe a document, besides the usual metadata."""
-_NO_LABEL = re.compile(r"\d+[-./:]\d|\w+://")
-"""The start of a date, a measurement or a URL."""
+_ID_WORDS = frozenset(("id", "docid", "uid", "uuid", "idx", "index", "no", "nr", "number", "row", "split", "#", ""))
+_CORPUS_WORDS = "source meta metadata title url path file filename page license hash date timestamp tokens count length"
+"""Last words in the names of columns that text corpora have, and that are never labels."""
+_DATE_OR_URL = re.compile(r"\d+[-./]\d+[-./]\d|\w+://")
 _OPTION_COLUMN = re.compile(r"[A-E]|(?i:(option|opt|op|choice|ending)[ _]?[a-e\d])")
 _OPTION_KEY = re.compile(r"(?:.*answer(?: is|:) )?\(?([a-j]|\d)\)?\.?", re.I | re.S)
 
 
 def find_label_columns(row: Mapping[str, Any], text_column: str) -> list[str]:
-    """Returns the label columns of a row that has only a text, its labels and perhaps an id."""
+    """Returns the label columns of a row whose only content is a text. When in doubt, a second column is a label."""
     names = [name for name in row if name != text_column and not _is_row_id(name)]
-    is_pair = text_column == "text" and len(names) == 1
-    if all(map(_is_label_name, names)) or (is_pair and _may_be_label(names[0], row[names[0]])):
-        return [name for name in names if has_value(row[name]) and not _is_filter_score(name, row[name])]
-    return []
+    labels = [name for name in names if _is_label_name(name) and not _is_filter_score(name, row[name])]
+    is_plain_text = text_column == "text" and not any(is_content(name, row[name]) for name in names)
+    has_clear_label = is_plain_text and any(name.lower() in _CLEAR_LABELS for name in labels)
+    if is_plain_text and len(names) == 1 and not labels:
+        labels = [name for name in names if _may_be_label(name, row)]
+    elif not has_clear_label and not all(map(_is_label_name, names)):
+        return []
+    return [name for name in labels if has_value(row[name])]
 
 
 def find_option_columns(names: Iterable[str]) -> list[str]:
@@ -57,7 +62,7 @@ def refers_to_unmarked_options(rows: Sequence[Mapping[str, Any]], answer_column:
 
 
 def _is_label_name(name: str) -> bool:
-    return any(word in _LABEL_WORDS.split() for word in read_name(name).stem)
+    return any(word in (*_CLEAR_LABELS, *_LABEL_WORDS.split()) for word in read_name(name).stem)
 
 
 def _is_filter_score(name: str, value: JsonValue) -> bool:
@@ -67,16 +72,15 @@ def _is_filter_score(name: str, value: JsonValue) -> bool:
 
 def _is_row_id(name: str) -> bool:
     """Returns True for `doc_id` and pandas's `__index_level_0__`, but not for `label_id`."""
-    return name.startswith("__") or (_ROW_ID.search(name) is not None and not _is_label_name(name))
+    has_id_word = not _ID_WORDS.isdisjoint(read_name(name).stem)
+    return name.startswith(("__", "Unnamed: 0")) or (has_id_word and not _is_label_name(name))
 
 
-def _may_be_label(name: str, value: JsonValue) -> bool:
-    """Returns whether a column with an unfamiliar name, such as `department` or `is_spam`, could hold classes."""
+def _may_be_label(name: str, row: Mapping[str, Any]) -> bool:
+    """Returns whether the only column besides the text and its ids, such as `department`, could hold labels."""
     meaning = read_name(name)
     if meaning.stem[0] in ("is", "has"):
         return True
-    if meaning.is_metadata or meaning.is_short_metadata or meaning.stem[-1] in _DOCUMENT_WORDS.split():
+    if meaning.stem[-1] in _CORPUS_WORDS.split() or (meaning.is_metadata and len(row) > 2):
         return False
-    if meaning.part in PROMPT_PARTS or is_content(name, value):
-        return False
-    return isinstance(value, str | int) and not _NO_LABEL.match(str(value))
+    return not _DATE_OR_URL.match(str(row[name]))

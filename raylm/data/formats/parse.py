@@ -16,9 +16,9 @@ from raylm.data.formats.content import (
     LABEL_COLUMNS,
     UsedTexts,
     flatten_texts,
+    format_completion,
     has_value,
     is_content,
-    is_json_completion,
     is_label,
     is_media,
     is_repeated,
@@ -58,7 +58,6 @@ from raylm.data.schema import (
     build_conversation,
     check_text,
     describe_type,
-    format_as_text,
     get_messages,
     get_required_text,
     parse_conversation,
@@ -354,9 +353,7 @@ def _parse_alpaca(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
 
 
 def _get_completion(instance: Mapping[str, Any], key: str) -> str:
-    value = instance[key]
-    if is_json_completion(value):
-        value = format_as_text(value)
+    value = format_completion(instance[key], key)
     if not isinstance(value, str | None):
         raise LayoutProblem(f"{key} has messages, not text.")
     return check_text(value, key)
@@ -374,8 +371,7 @@ def _make_turn_parser(prompt_key: str, completion_key: str, *, has_history: bool
 
 
 def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
-    completion = instance["completion"]
-    has_messages = isinstance(completion, list | dict) and not is_json_completion(completion)
+    has_messages = isinstance(format_completion(instance["completion"], "completion"), list | dict)
     if has_messages or isinstance(instance["prompt"], list | dict):
         return ParsedRow("conversation", parse_prompt_completion(instance, role_map))
     return ParsedRow("text2text", (get_required_text(instance, "prompt"), _get_completion(instance, "completion")))

@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import is_json_completion, is_messages, parse_container
+from raylm.data.formats.content import format_completion, is_messages, parse_container
 from raylm.data.formats.renaming import COMPLETION_KEYS
 from raylm.data.schema import (
     LayoutProblem,
@@ -16,7 +16,6 @@ from raylm.data.schema import (
     build_conversation,
     check_text,
     describe_type,
-    format_as_text,
     get_messages,
     get_optional_text,
     get_required_text,
@@ -228,8 +227,8 @@ def _build_prompt_fields(
 
 def _parse_turns(value: JsonValue, where: str, role_map: RoleMap, role: str = "assistant") -> list[Message]:
     """Parses a prompt or a completion. role: of the message that a text becomes."""
-    if where in COMPLETION_KEYS and value != [] and is_json_completion(value):
-        value = format_as_text(value)
+    if where in COMPLETION_KEYS and value != []:
+        value = format_completion(value, where)
     if isinstance(value, str):
         return [{"role": role, "content": check_text(value, where)}]
     if isinstance(value, dict) and "messages" in value:

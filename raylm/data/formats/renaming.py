@@ -5,7 +5,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.formats.content import is_messages, parse_container
+from raylm.data.formats.content import format_completion, is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.schema import LayoutProblem, RowProblem, as_utf8, describe_type, format_as_text, parse_if_json
 
@@ -62,7 +62,10 @@ def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]
     row = {key: value for key, value in instance.items() if key not in mapped}
     for key, names in columns.items():
         if not isinstance(names, str):
-            row[key] = _join(key, [instance[name] for name in names if instance.get(name) not in (None, "", [])])
+            values = [instance[name] for name in names if instance.get(name) not in (None, "", [])]
+            if key in COMPLETION_KEYS and len(names) == 1:
+                values = [format_completion(value, key) for value in values]
+            row[key] = _join(key, values)
         elif names in instance:
             row[key] = instance[names]
         else:
@@ -77,7 +80,7 @@ def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
         return values[0]
     containers = [parse_container(value) for value in values]
     if not any(map(is_messages, containers)):
-        return "\n\n".join(map(format_as_text if key in COMPLETION_KEYS else _format_lines, values))
+        return "\n\n".join(map(_format_lines, values))
     if len(containers) == 1:
         return containers[0]
     messages: list[JsonValue] = []

@@ -4,6 +4,7 @@ Each of these settings either takes effect or is refused. After this step, nothi
 """
 
 import logging
+import posixpath
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from functools import cache
 from raylm.config.data import EvalSourceConfig, SourceConfig
 from raylm.data.sources.files import Listing, expand_path, fingerprint_file
 from raylm.data.sources.readers import READERS, ReadOptions, count_rows
-from raylm.data.sources.splits import SAVED_STATE, Layout, read_layout
+from raylm.data.sources.splits import SAVED_STATE, Layout, guess_split, read_layout
 from raylm.errors import DataError, first_line
 from raylm.utils.formatting import join_names
 
@@ -43,6 +44,8 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
     layout = read_layout(listing, source.config) if listing.is_folder else Layout({}, list(listing.paths))
     if not layout.splits and not source.split:
         selection = Selection([(listing.locate(name), ReadOptions()) for name in layout.others])
+        if listing.is_folder and SAVED_STATE not in listing.paths:
+            _warn_of_mixed_splits(listing, _TRAIN, layout.others)
     else:
         split = source.split or _choose_split(source, listing, layout, for_training=for_training)
         splits = layout.splits or {_TRAIN: list(layout.others)}
@@ -52,8 +55,25 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         problem = f"split={selection.split} has no rows." if selection.split else "has no data files."
         raise DataError(listing.where, problem, f"Check {setting}.")
     if layout.splits and layout.others:
-        _warn_once(f"{listing.where}: skipping files outside its splits: {join_names(layout.others)}.")
+        selected = {path for path, _ in selection.parts}
+        skipped = join_names([name for name in layout.names if listing.locate(name) not in selected])
+        _warn_once(f"{listing.where}: split={selection.split} skips {skipped}. {_suggest_patterns(listing, layout)}")
     return selection
+
+
+def _suggest_patterns(folder: Listing, layout: Layout) -> str:
+    """Returns advice for a folder whose names may look like splits by accident, as `safety-training.txt` does."""
+    suffixes = sorted({posixpath.splitext(name)[1] for name in layout.names})
+    patterns = " and ".join(posixpath.join(folder.where, f"**/*{suffix}") for suffix in suffixes)
+    return f"If the file names aren't meant as splits, read all files with {patterns}."
+
+
+def _warn_of_mixed_splits(folder: Listing, split: str, names: Sequence[str]) -> None:
+    """Warns where the rules of `datasets` are surprising: `Test.csv` and `training_data/test.csv` are in `train`."""
+    strays = [name for name in names if guess_split(f"{split}/{name}") != guess_split(split)]
+    if 0 < len(strays) < len(names):
+        problem = f"the {split} split includes files named like another split: {join_names(strays)}."
+        _warn_once(f"{folder.where}: {problem} To leave them out, set the path to a file or a pattern.")
 
 
 def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_training: bool) -> str:
@@ -68,6 +88,8 @@ def _choose_split(source: SourceConfig, folder: Listing, layout: Layout, *, for_
     problem = "evaluation needs an explicit `split`" if is_evaluation else "has no train split"
     example = last if is_evaluation else next((name for name in layout.splits if _TRAIN in name), last)
     remedy = f"Choose one, as in {{path: {folder.where}, split: {example}}}, or set the path to a file or a pattern."
+    if layout.others:
+        remedy = f"{_suggest_patterns(folder, layout)} Otherwise, set `split`."
     raise DataError(folder.where, f"{problem}. Its splits: {', '.join(layout.splits)}.", remedy)
 
 
@@ -80,6 +102,7 @@ def _select_term(term: str, folder: Listing, splits: dict[str, list[str]]) -> li
     if not paths:
         problem = f"the split {name} has no files of a supported type ({', '.join(READERS)})."
         raise DataError(folder.where, problem, "Download or convert its files.")
+    _warn_of_mixed_splits(folder, name, splits[name])
     if term == name:
         return [(path, ReadOptions()) for path in paths]
     from datasets import ReadInstruction
@@ -115,4 +138,4 @@ def _count_rows(path: str, version: str) -> int:
 
 @cache
 def _warn_once(message: str) -> None:
-    logger.warning("%s To read them, add them as a file or a pattern.", message)
+    logger.warning("%s", message)

@@ -40,6 +40,11 @@ class Layout:
     splits: dict[str, list[str]]
     others: Sequence[str] = ()
 
+    @property
+    def names(self) -> list[str]:
+        """All data files, sorted."""
+        return sorted(set(self.others).union(*self.splits.values()))
+
 
 def read_layout(folder: Listing, config: str | None) -> Layout:
     """Returns the splits of a folder, or of one config in its README. Raises DataError."""
@@ -49,6 +54,14 @@ def read_layout(folder: Listing, config: str | None) -> Layout:
     except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError) as error:
         problem = f"its {README}, {_SAVED_SPLITS} or {SAVED_STATE} cannot be read: {first_line(error).rstrip('.')}."
         raise DataError(folder.where, problem, "Fix that, or set the path to a file or a pattern.") from None
+
+
+def guess_split(name: str) -> str:
+    """Returns the split that a person would read from a path: the last one it mentions, or else `train`."""
+    from datasets.data_files import SPLIT_KEYWORDS
+
+    words = reversed(re.findall("[a-z]+", name.lower()))
+    return next((str(split) for word in words for split in SPLIT_KEYWORDS if word in SPLIT_KEYWORDS[split]), "train")
 
 
 def _read_layout(folder: Listing, config: str | None) -> Layout:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import TextIO
 
+from raylm.data.formats.content import read_name
 from raylm.data.schema import RowProblem
 
 _SAMPLE_LINES = 50
@@ -21,12 +22,14 @@ def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, s
     """
     first_lines = list(islice(text, _SAMPLE_LINES))
     separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
-    num_titles = _count_titles(_parse_sample(first_lines, separator))
+    sample = _parse_sample(first_lines, separator)
+    num_titles = _count_titles(sample)
     reader = csv.reader(chain(first_lines, text), delimiter=separator, strict=True)
     rows = ((number, cells) for number, cells in enumerate(reader, 1) if _find_filled(cells))
     try:
         _, header = next(islice(rows, num_titles, None), (0, []))
         _check_header(header)
+        header = _pad_header(header, sample[num_titles + 1 :])
         for number, cells in rows:
             yield number, _name_cells(cells, header)
     except csv.Error as error:
@@ -35,15 +38,28 @@ def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, s
 
 def _parse_sample(lines: Sequence[str], separator: str) -> list[list[str]]:
     reader = csv.reader((line[:_SAMPLE_LINE_CHARS] for line in lines), delimiter=separator)
-    return [cells for cells in reader if _find_filled(cells)]
+    rows = list(reader)
+    if len(lines) == _SAMPLE_LINES:
+        rows.pop()  # the sample may end inside a cell
+    return [cells for cells in rows if _find_filled(cells)]
 
 
-def _rate_sample(rows: Sequence[list[str]]) -> tuple[int, int]:
-    """Returns how well a separator fits: the number of rows as wide as the header, and that width."""
-    width = len(rows[_count_titles(rows)]) if rows else 0
-    if width < 2:
+def _rate_sample(rows: Sequence[list[str]]) -> tuple[float, int]:
+    """Returns how well a separator fits: the share of rows that match the header, and the header's width.
+
+    A count would favor a wrong separator, which turns each line of a multi-line cell into a row.
+    """
+    header, *body = rows[_count_titles(rows) :] or [[]]
+    if len(header) < 2:
         return 0, 0
-    return sum(len(cells) == width for cells in rows), width
+    header = _pad_header(header, body)
+    return sum(isinstance(_name_cells(cells, header), dict) for cells in rows) / len(rows), len(header)
+
+
+def _pad_header(header: list[str], body: Sequence[list[str]]) -> list[str]:
+    """Adds the empty columns that every row ends with. In just one row, an extra cell suggests an unquoted comma."""
+    extras = [cells[len(header) :] for cells in body]
+    return header if any(map(_find_filled, extras)) else header + min(extras, key=len, default=[])
 
 
 def _count_titles(rows: Sequence[list[str]]) -> int:
@@ -54,7 +70,8 @@ def _count_titles(rows: Sequence[list[str]]) -> int:
         return 0
     header = wide_rows[0]
     first_cell = rows[0][filled[0][0]]
-    is_column_name = first_cell.isidentifier() and first_cell.islower()
+    is_familiar = first_cell == "text" or read_name(first_cell).is_clear
+    is_column_name = first_cell.isidentifier() and first_cell.islower() and (is_familiar or len(rows[0]) == 1)
     follows_index = filled[0] == [1] and filled[header] == [0, 1]  # pandas leaves its index column unnamed
     return 0 if is_column_name or follows_index else header
 

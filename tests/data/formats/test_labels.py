@@ -21,6 +21,12 @@ OPTIONS = ["lead", "granite", "cork", "gold"]
         ({"text": QUESTION, "score": 4}, "4"),
         ({"text": QUESTION, "labels": ["sea", "time"]}, '["sea", "time"]'),
         ({"id": 7, "text": QUESTION, "label": 3, "label_text": "sea"}, "sea"),
+        ({"textID": "ab12", "text": QUESTION, "mood": "calm"}, "calm"),
+        ({"text": QUESTION, "label": "sea", "date": "2026-01-02"}, "sea"),
+        ({"text": QUESTION, "y": 1.0}, "1.0"),
+        ({"text": QUESTION, "score": 0.3}, "0.3"),
+        ({"text": QUESTION, "language": "en"}, "en"),
+        ({"text": QUESTION, "age": "18-24"}, "18-24"),
         ({"review": QUESTION, "rating": 5}, "5"),
     ],
 )
@@ -52,6 +58,12 @@ def test_plain_text_with_metadata_needs_no_setting(metadata: Row, tokenizer: Any
         assert train_on(write(tmp_path / name, [{**metadata, "text": QUESTION}]), tokenizer) == [
             f"{QUESTION}<|im_end|>"
         ]
+
+
+@pytest.mark.parametrize("labels", [{"label": 1, "topic": "sea"}, {"label_1": "sea", "label_2": "tide"}], ids=name_of)
+def test_no_mapping_is_suggested_that_drops_a_label(labels: Row, tokenizer: Any, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="Otherwise, use `columns`"):
+        train_on(write(tmp_path / "a.jsonl", [{"text": QUESTION, **labels}]), tokenizer)
 
 
 def test_prompts_do_not_need_their_labels(tokenizer: Any, tmp_path: Path) -> None:

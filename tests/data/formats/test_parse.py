@@ -290,6 +290,9 @@ def test_rows_without_images_are_text(images: Any) -> None:
         (0, "0"),
         (False, "false"),
         ({"name": "Zoë", "role": "pilot"}, '{"name": "Zoë", "role": "pilot"}'),
+        ({"name": "Ann", "role": "developer"}, '{"name": "Ann", "role": "developer"}'),
+        ({"from": "USD", "to": "EUR", "value": "5"}, '{"from": "USD", "to": "EUR", "value": "5"}'),
+        ([{"type": "ship", "text": "Fern"}], '[{"type": "ship", "text": "Fern"}]'),
         (["Fern", "Tern"], '["Fern", "Tern"]'),
         ([{"name": "Fern"}], '[{"name": "Fern"}]'),
     ],
@@ -323,3 +326,16 @@ def test_null_and_malformed_messages_are_not_written_as_json(value: Any) -> None
 def test_the_history_of_a_query_comes_before_it(history: Any) -> None:
     row = parse_row({"system": "S", "query": "q2", "response": "a2", "history": history}, "auto", {}, {})
     assert [message["content"] for message in row.fields["messages"]] == ["S", "q1", "a1", "q2", "a2"]
+
+
+@pytest.mark.parametrize("value", [[{"type": "text", "text": "hi"}], {"text": "hi", "score": 9}])
+def test_a_wrapper_around_a_completion_is_not_trained(value: Any) -> None:
+    for row in ({"response": value}, {"completion": value}, {"chosen": value, "rejected": "no"}):
+        with pytest.raises(RowProblem, match="wraps its text"):
+            parse_row({"prompt": "q", **row}, "auto", {}, {})
+
+
+@pytest.mark.parametrize(("answer", "text"), [("4", "Add.\nCarry.\n\n4"), (None, "Add.\nCarry.")])
+def test_a_list_that_is_joined_with_another_column_becomes_lines(answer: str | None, text: str) -> None:
+    row = {"question": "q", "steps": ["Add.", "Carry."], "answer": answer}
+    assert parse_row(row, "auto", {}, {"answer": ("steps", "answer")}).value == chat("q", text)

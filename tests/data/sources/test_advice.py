@@ -305,8 +305,6 @@ def test_advice_for_prompts_keeps_the_solution_out(row: Row, tokenizer: Any, tmp
 @pytest.mark.parametrize(
     "row",
     [
-        {"text": ANSWER, "label": "positive"},
-        {"text": ANSWER, "label": True},
         {"instruction": QUESTION, "input": HINT, "output": ANSWER, "text": f"Task: {QUESTION} {HINT}\nSo: {ANSWER}"},
         {**chat(QUESTION, ANSWER), "prompt": QUESTION, "reasoning": "off", "history": []},
         {"prompt": QUESTION, "chosen": [bot(ANSWER)], "rejected": [bot(BAD)], **chat(QUESTION, ANSWER)},

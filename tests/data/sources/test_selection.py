@@ -200,7 +200,36 @@ def test_files_outside_the_splits_get_a_warning(tmp_path: Path, caplog: pytest.L
     assert read_letters(write(tmp_path, {"train.jsonl": "a", "test.jsonl": "b", "README.md": "# Hi"})) == "a"
     assert not caplog.messages
     assert read_letters(write(tmp_path, {"more.jsonl": "c"})) == "a"
-    assert "skipping files outside its splits: more.jsonl." in caplog.text
+    assert "split=train skips more.jsonl, test.jsonl." in caplog.text
+
+
+def test_accidental_splits_get_a_pattern_for_all_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    pattern = f"{tmp_path}/**/*.txt"
+    with pytest.raises(DataError) as refusal:
+        read(write(tmp_path, {"drug-testing.txt": "a", "hr.txt": "b"}))
+    assert pattern in str(refusal.value)
+    assert read_letters(write(tmp_path, {"safety-training.txt": "c"})) == "c"
+    assert read_letters(pattern) == "abc"
+    (warning,) = caplog.messages
+    assert "skips drug-testing.txt, hr.txt." in warning
+    assert pattern in warning
+
+
+@pytest.mark.parametrize(
+    ("wanted", "stray", "split"),
+    [
+        ("training_data/train.jsonl", "training_data/test.jsonl", None),
+        ("train_test_split/test.jsonl", "train_test_split/train.jsonl", "test"),
+        ("training_data_train.jsonl", "training_data_val.jsonl", None),
+        ("Train.jsonl", "Test.jsonl", "train"),
+        ("Train/a.jsonl", "Test/a.jsonl", None),
+    ],
+)
+def test_a_file_in_the_wrong_split_gets_a_warning(
+    wanted: str, stray: str, split: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert sorted(read_letters(write(tmp_path, {wanted: "a", stray: "b"}), split=split)) == ["a", "b"]
+    assert f"named like another split: {stray}." in caplog.text
 
 
 def test_slices_keep_their_positions_in_the_file(tmp_path: Path) -> None:
