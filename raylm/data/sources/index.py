@@ -49,7 +49,7 @@ from raylm.utils.filesystem import (
 
 READ_THREADS = 8
 """Number of files or pieces that are read at once, which hides the latency of object storage."""
-_VERSION = 4
+_VERSION = 5
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
