@@ -129,7 +129,7 @@ def find_unused(models: Mapping[str, Results]) -> Unused:
     return unused
 
 
-def _select_task(models: Mapping[str, Results], task: str) -> dict[str, list[Line]]:
+def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Sequence[Line]]:
     """Returns each model's results for a task. A split loses context, so it's an error unless all models share it."""
     selected = {model: [dict(line) for line in results.get(task, ())] for model, results in models.items()}
     split_lines = [line for lines in selected.values() for line in lines if "split_at_bytes" in line]
