@@ -20,7 +20,7 @@ from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 1
+FORMAT = 2
 """Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
 change. Files of another format are refused, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."

@@ -104,7 +104,8 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
     held_out = None
     if data_config.eval_ratio:
         later_windows = (table for table, _ in reader.read_all(first=1))
-        held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows)
+        sample = reader.read_sample() if len(dataset.windows) > 1 else window
+        held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
     data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
         data = _plan_windows(data.resolve_auto(config), data, reader, folder)

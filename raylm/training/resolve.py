@@ -78,6 +78,7 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     config = pin_learning_rate(config, earlier_fingerprint)
     if earlier_attempt := find_resumed_attempt(config, run):
         config = pin_steps(config, earlier_attempt.settings)
+        config = _keep_dataset_commits(config, earlier_attempt.settings["data"])
     train_files = tuple(list_files(config.data.train, "data.train"))
     eval_files = tuple(list_files(config.data.eval, "data.eval"))
     pinned = {
@@ -184,6 +185,18 @@ def _make_source_absolute(source: SourceConfig) -> SourceConfig:
     if is_local:
         path = os.path.abspath(local)
     return source.model_copy(update={"path": path})
+
+
+def _keep_dataset_commits(config: TrainConfig, earlier: Mapping[str, Any]) -> TrainConfig:
+    """Gives Hub datasets without a `revision` the commit that the resumed run had. earlier: its `data` section."""
+    update = {}
+    for setting in ("train", "eval"):
+        commits = {source["path"]: source["revision"] for source in earlier[setting]}
+        update[setting] = tuple(
+            source.model_copy(update={"revision": source.revision or commits.get(source.path)})
+            for source in getattr(config.data, setting)
+        )
+    return config.model_copy(update={"data": config.data.model_copy(update=update)})
 
 
 def _pin_datasets(sources: tuple[SourceConfig, ...], files: tuple[SourceFile, ...]) -> tuple[SourceConfig, ...]:

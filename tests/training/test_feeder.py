@@ -122,14 +122,12 @@ def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_pa
 
 
 @pytest.mark.parametrize("is_back", [True, False])
-def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(
-    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_back: bool
-) -> None:
+def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(start: Start, tmp_path: Path, is_back: bool) -> None:
     """The requests pass through the feeder, which must not remember the failure either."""
     data, planner = start({}, "data.cache=false")
     assert data.order
-    monkeypatch.setattr(Feeder, "_publish", lambda _self, _job, epoch, number: planner.prepare(epoch, number))
     feeder = Feeder()
+    feeder._publish = lambda _job, epoch, number: planner.prepare(epoch, number)  # without the object store
     reader = StepReader(data.table, data.order, lambda epoch, number: feeder.get([None], epoch, number)[0])
     away = (tmp_path / "rows.jsonl").rename(tmp_path / "away")
     reader.get_batch(0, 0, 1)
@@ -141,6 +139,7 @@ def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(
     else:
         with pytest.raises(DataError, match=r"rows\.jsonl:1-200: cannot be read"):
             reader.get_batch(20, 0, 1)
+    reader._thread.shutdown()
 
 
 def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_window(

@@ -26,6 +26,7 @@ from raylm.training.datasets import prepare_data
 from raylm.training.job import WorkerJob
 from raylm.training.launch.ray_train import TrainData, _build_worker_data
 from raylm.training.start import start_run
+from tests.fake_hub import FakeHub
 from tests.tiny import build_tiny_model
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -328,3 +329,12 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     with start_run(resolved) as started:
         assert started.data.prepared.report.used == 16
     assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
+
+
+def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub, tmp_path: Path) -> None:
+    first = hub.commit({"train.jsonl": (tmp_path / "rows.jsonl").read_bytes()})
+    settings = {"data.train": "hf://org/rows"}
+    save(start(settings), 1)
+    second = hub.commit({"train.jsonl": (tmp_path / "other.jsonl").read_bytes()})
+    assert start(settings, {"training.resume": "auto"}).config.data.train[0].revision == first
+    assert start(settings, {"run.dir": "new"}).config.data.train[0].revision == second

@@ -16,8 +16,6 @@ from raylm.data.tokenization.table import TokenTable
 _NUM_HASHES = 2**64
 _FIXED_SHARE = 0.1
 """A prompt that more than this share of a dataset's rows have is a fixed instruction, such as "Write a poem"."""
-_CONCLUSIVE_ROWS = 30
-"""In a mix, a window may have only a few rows of a dataset. Fewer repeats than this could then be chance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,15 +39,16 @@ class HeldOutRows:
 
 
 def select_held_out(
-    first: TokenTable, ratio: float, later: Iterable[TokenTable] = ()
+    first: TokenTable, ratio: float, later: Iterable[TokenTable] = (), *, sample: TokenTable | None = None
 ) -> tuple[HeldOutRows, TokenTable]:
     """Returns the rule for all windows, and the rows to evaluate: the held-out rows of the first window that has any.
 
     If a side would be empty, the limit moves just far enough to give it one prompt.
 
     first, later: the windows. Later ones are read only while a side is empty.
+    sample: the rows in which to look for fixed instructions, if not `first`.
     """
-    rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(first, ratio))
+    rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(sample or first, ratio))
     evaluated = first
     lowest = _NUM_HASHES - 2
     highest = 0
@@ -86,9 +85,8 @@ def _find_fixed_instructions(table: TokenTable, ratio: float) -> np.ndarray:
     """Returns the hashes of the prompts that are too frequent in their dataset to be held out as a whole."""
     first_sequences = np.unique(table.rows, return_index=True)[1]
     sources = table.weights.sources[first_sequences]
-    by_chance = min(_FIXED_SHARE * len(sources), _CONCLUSIVE_ROWS)
     instructions = [np.zeros(0, np.uint64)]
     for source in np.unique(sources):
         prompts, counts = np.unique(table.prompts[first_sequences[sources == source]], return_counts=True)
-        instructions.append(prompts[counts > max(1, by_chance, max(ratio, _FIXED_SHARE) * counts.sum())])
+        instructions.append(prompts[counts > max(1, max(ratio, _FIXED_SHARE) * counts.sum())])
     return np.concatenate(instructions)

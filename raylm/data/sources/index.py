@@ -49,7 +49,7 @@ from raylm.utils.filesystem import (
 
 READ_THREADS = 8
 """Number of files or pieces that are read at once, which hides the latency of object storage."""
-_VERSION = 5
+_VERSION = 6
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -170,7 +170,8 @@ class PieceSource:
         return content
 
     def _open_parquet(self, index: int) -> ParquetSource:
-        return ParquetSource(index, self.files[index], _read_version(self.files[index]), self.config)
+        file = self.files[index]
+        return ParquetSource(index, file, compute_key(_read_version(file)), self.config)
 
     def _is_parquet(self, group: tuple[int, ...]) -> bool:
         return all(is_read_in_place(self.files[index].path) for index in group)

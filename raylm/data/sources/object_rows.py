@@ -65,7 +65,9 @@ def _iterate_rows(value: Any) -> Iterator[object]:
 def _iterate_series(series: "pd.Series") -> Iterator[object]:
     import pandas as pd
 
-    return iterate_column(pa.array(series)) if isinstance(series.dtype, pd.ArrowDtype) else iter(series)
+    if isinstance(series.dtype, pd.ArrowDtype) or series.dtype == np.float32:
+        return iterate_column(pa.array(series))
+    return iter(series)
 
 
 def _iterate_dataset(dataset: "datasets.Dataset") -> Iterator[object]:

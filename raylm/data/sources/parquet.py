@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate, islice
-from typing import BinaryIO
 
 import numpy as np
 import pyarrow as pa
@@ -24,22 +23,25 @@ from raylm.data.cache import compute_key
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.pieces import DataPiece, encode_columns, make_change_error, open_in_place
 from raylm.data.sources.raw_tables import make_sample_generator
-from raylm.data.sources.readers import PARQUET_OPTIONS, PARQUET_ROWS, read_record_batches, reject_lfs_pointer
+from raylm.data.sources.readers import PARQUET_OPTIONS, read_record_batches, reject_lfs_pointer
 from raylm.data.sources.resolve import SourceFile
 from raylm.utils.filesystem import WEB_SCHEMES, format_path, get_scheme
 
-_NUM_SAMPLES = 8
-_SAMPLE_BYTES = 256 * 2**10
+_NUM_SAMPLES = 4
+_SAMPLE_BYTES = 512 * 2**10
+_NUM_COLUMN_SAMPLES = 16
+_COLUMN_SAMPLE_BYTES = 128 * 2**10
 _BATCH_BYTES = 256 * 2**10
 """About how much is decoded at once."""
-_MEASURED_BATCHES = 4
+_MEASURED_ROWS = 32
+_MAX_MEASURED_GAP = 256
+_MEASURED_BYTES = 2**20
 
 
 @dataclass(frozen=True, slots=True)
 class _Footer:
     """A file's metadata. starts: the index of each row group's first row, and then the number of rows."""
 
-    identity: str
     metadata: pq.FileMetaData
     starts: list[int]
 
@@ -54,7 +56,7 @@ class ParquetSource:
     """A Parquet file of a run.
 
     number: its index among the run's files.
-    version: changes whenever the file is written. It only decides when the footer is read again.
+    version: changes whenever the file is written. It only decides when the file is identified again.
     """
 
     number: int
@@ -80,7 +82,7 @@ class ParquetSource:
         first = pieces[0]
         assert first.row_group is not None
         with self._open(first.describe(self.file.path)) as (parquet, footer):
-            if first.digest != self._digest(footer, first.first_index, first.last_line):
+            if first.version != self.version and first.digest != self._digest(first.first_index, first.last_line):
                 raise make_change_error(first, self.file.path)
             row_groups = range(first.row_group, bisect_left(footer.starts, pieces[-1].last_line))
             batch_rows = math.ceil(_BATCH_BYTES * first.num_rows / first.num_bytes)
@@ -120,19 +122,20 @@ class ParquetSource:
         stop = int(rows[-1]) + 1
         return DataPiece(
             file=self.number,
-            digest=self._digest(footer, start, stop),
+            digest=self._digest(start, stop),
             num_bytes=num_bytes,
             num_rows=len(rows),
             first_index=start,
             first_line=start + 1,
             last_line=stop,
             row_group=bisect_right(footer.starts, start) - 1,
+            version=self.version,
         )
 
-    def _digest(self, footer: _Footer, start: int, stop: int) -> str:
+    def _digest(self, start: int, stop: int) -> str:
         config = self.config
         sample = [config.sample, config.split_seed, self.number] if config.sample < 1 else None
-        return compute_key(footer.identity, start, stop, sample)
+        return compute_key(_identify(self.file.path, self.version), start, stop, sample)
 
     @contextmanager
     def _open(self, where: str) -> Iterator[tuple[pq.ParquetFile, _Footer]]:
@@ -183,26 +186,47 @@ def _read_footer(path: str, version: str) -> _Footer:
     with open_in_place(path, format_path(path)) as stream:
         reject_lfs_pointer(stream)
         metadata = pq.read_metadata(stream)
-        identity = _identify(stream, metadata.serialized_size + 8)  # the footer ends with its length and "PAR1"
     sizes = (metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
-    return _Footer(identity, metadata, list(accumulate(sizes, initial=0)))
+    return _Footer(metadata, list(accumulate(sizes, initial=0)))
 
 
-def _identify(stream: BinaryIO, footer_bytes: int) -> str:
-    """Returns a hash of a file's size, its footer and evenly spaced samples, which cover all of a small file."""
-    size = stream.seek(0, io.SEEK_END)
-    digest = hashlib.sha256(str(size).encode())
-    for offset in range(0, size, max(_SAMPLE_BYTES, math.ceil(size / _NUM_SAMPLES))):
-        stream.seek(offset)
-        digest.update(stream.read(_SAMPLE_BYTES))
-    stream.seek(size - footer_bytes)
-    digest.update(stream.read(footer_bytes))
+@lru_cache(maxsize=1024)
+def _identify(path: str, version: str) -> str:
+    """Returns a hash of a file's size, its footer and samples of its bytes, which cover all of a small file."""
+    metadata = _read_footer(path, version).metadata
+    footer_bytes = metadata.serialized_size + 8  # it ends with its length and "PAR1"
+    with open_in_place(path, format_path(path)) as stream:
+        size = stream.seek(0, io.SEEK_END)
+        gap = max(_SAMPLE_BYTES, math.ceil(size / _NUM_SAMPLES))
+        samples = [(offset, _SAMPLE_BYTES) for offset in range(0, size, gap)]
+        if gap > _SAMPLE_BYTES:
+            samples += [*_sample_columns(metadata), (size - footer_bytes, footer_bytes)]
+        digest = hashlib.sha256(str(size).encode())
+        for offset, num_bytes in samples:
+            stream.seek(offset)
+            digest.update(stream.read(num_bytes))
     return digest.hexdigest()
 
 
+def _sample_columns(metadata: pq.FileMetaData) -> Iterator[tuple[int, int]]:
+    """Yields the offset and size of a few samples of every column. A narrow column, such as a label, would fall between
+    evenly spaced samples, and correcting it often leaves the footer as it was."""
+    gap = max(1, math.ceil(metadata.num_row_groups * metadata.num_columns / _NUM_COLUMN_SAMPLES))
+    for number in range(0, metadata.num_row_groups, gap):
+        for chunk in map(metadata.row_group(number).column, range(metadata.num_columns)):
+            offset = chunk.dictionary_page_offset or chunk.data_page_offset
+            yield offset, min(chunk.total_compressed_size, _COLUMN_SAMPLE_BYTES)
+
+
 def _measure_row_bytes(parquet: pq.ParquetFile) -> int:
-    """Returns the mean size of the first rows as text. The footer's sizes can be far smaller, because Parquet stores a
-    repeated value, such as a system prompt, only once."""
-    batches = islice(parquet.iter_batches(PARQUET_ROWS, use_threads=False), _MEASURED_BATCHES)
-    sizes = [len(row.text or row.problem) for row in read_record_batches(batches)]
+    """Returns the mean size as text of some rows near the start. The footer's sizes can be far smaller, because Parquet
+    stores a repeated value, such as a system prompt, only once."""
+    metadata = parquet.metadata
+    if not metadata.num_rows:
+        return 1
+    stored_bytes = sum(metadata.row_group(number).total_byte_size for number in range(metadata.num_row_groups))
+    num_near = metadata.num_rows * _MEASURED_BYTES / max(stored_bytes, _MEASURED_BYTES)
+    gap = min(math.ceil(num_near / _MEASURED_ROWS), _MAX_MEASURED_GAP)
+    batches = islice(parquet.iter_batches(gap, use_threads=False), _MEASURED_ROWS)
+    sizes = [len(row.text or row.problem) for row in read_record_batches(batch.slice(0, 1) for batch in batches)]
     return sum(sizes) // len(sizes) if sizes else 1

@@ -9,7 +9,7 @@ import hashlib
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import BinaryIO, NamedTuple, cast
 
@@ -44,6 +44,8 @@ class DataPiece:
     """For JSON Lines that are read in place, the position of the first byte."""
     row_group: int | None = None
     """For Parquet that is read in place, the row group of the first row."""
+    version: str = field(default="", compare=False)
+    """For Parquet, the file's version when it was listed. While that lasts, reads needn't identify the file again."""
 
     @property
     def is_copy(self) -> bool:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
-PARQUET_ROWS = 16
+_PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
 _MEMBER = r'\s*"[^"]*"\s*:\s*(?:"(?:[^"\\]++|\\.)*+"|[\w.+-]+)\s*'
 """A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
@@ -243,7 +243,7 @@ def _read_parquet(path: str) -> Iterator[RawRow]:
     with open_random_access(path) as stream:
         reject_lfs_pointer(stream)
         file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
-        yield from read_record_batches(file.iter_batches(batch_size=PARQUET_ROWS, use_threads=False))
+        yield from read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
 
 
 def _read_arrow(path: str) -> Iterator[RawRow]:
@@ -275,14 +275,22 @@ def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 
     for batch in batches:
         if batch.nbytes <= MAX_ROW_BYTES:
             try:
+                _reject_pickles(batch.schema)
                 yield from map(_to_raw_row, iterate_table(batch), indices)
-            except RowProblem as problem:  # with the column names, so it affects every row
+            except RowProblem as problem:  # with the columns, so it affects every row
                 yield from (RawRow(next(indices), 0, None, str(problem)) for _ in range(batch.num_rows))
         elif batch.num_rows == 1:
             yield RawRow(next(indices), 0, None, _describe_long_row())
         else:  # one at a time, so that a huge row never becomes a Python object
             for start in range(batch.num_rows):
                 yield from read_record_batches([batch.slice(start, 1)], next(indices))
+
+
+def _reject_pickles(schema: "pa.Schema") -> None:
+    """Raises RowProblem for Ray Data's column type for Python objects, at any depth. Arrow would unpickle them."""
+    if b"ray.data.arrow_pickled_object" in schema.serialize().to_pybytes():
+        problem = "has a column of pickled Python objects, and loading them can run code."
+        raise RowProblem(problem, "Write the file without that column, or store its values as JSON text.")
 
 
 def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:

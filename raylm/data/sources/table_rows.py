@@ -17,6 +17,7 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from io import BytesIO
 from typing import TYPE_CHECKING, Any
@@ -95,6 +96,8 @@ def build_decoder(arrow_type: "pa.DataType") -> Callable[[Any], Any]:
 
     if isinstance(arrow_type, pa.JsonType):
         return parse_if_json
+    if pa.types.is_float32(arrow_type):
+        return lambda value: None if value is None else np.float32(value)
     if pa.types.is_struct(arrow_type):
         return partial(_decode_struct, {field.name: build_decoder(field.type) for field in arrow_type})
     if pa.types.is_map(arrow_type):
@@ -135,6 +138,8 @@ def _convert(value: Any) -> JsonValue:
         if math.isinf(value):
             return "Infinity" if value > 0 else "-Infinity"
         return None if math.isnan(value) else value
+    if isinstance(value, np.float32):
+        return _convert(float(str(value)))  # 3.8, not 3.799999952316284
     if isinstance(value, list | tuple):
         return [_convert(item) for item in value]
     if isinstance(value, Mapping):
@@ -153,7 +158,7 @@ def _simplify(value: Any) -> object:
     if pillow and isinstance(value, pillow.Image):
         return _encode_png(value)
     if isinstance(value, bytes):
-        return f"data:;base64,{base64.b64encode(value).decode()}"
+        return _decode_bytes(value)
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat()
     if isinstance(value, datetime.timedelta):
@@ -171,9 +176,19 @@ def _simplify(value: Any) -> object:
     raise TypeError(f"{type(value).__name__} {value!s:.80}")
 
 
+def _decode_bytes(content: bytes) -> str:
+    """Returns text for the strings that some databases export as binary, and a data: URL for anything else."""
+    if b"\0" not in content:
+        with suppress(UnicodeDecodeError):
+            return content.decode()
+    return f"data:;base64,{base64.b64encode(content).decode()}"
+
+
 def _simplify_numpy(value: np.ndarray | np.generic) -> object:
     if value.dtype == object:  # how Arrow hands a list of structs to pandas, as in `read_parquet`
         return drop_padding(value.tolist())
+    if value.dtype == np.float32:
+        return value.astype(str).astype(float).tolist()
     if value.dtype in ("datetime64[ns]", "timedelta64[ns]"):  # `tolist` would return integers
         return value.astype(f"{value.dtype.kind}8[us]")
     return value.tolist()

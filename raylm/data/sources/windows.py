@@ -20,6 +20,7 @@ from raylm.data.sources.resolve import SourceFile
 
 READ_FACTOR = 4
 """A window reads about this many times `data.window_bytes`. Its neighbors use the other rows, from the cache."""
+_SAMPLE_PIECES = 8
 _GOLDEN_STEP = np.uint64(0x9E3779B97F4A7C15)
 """2**64 divided by the golden ratio. Sort numbers by their product with it, and any slice is evenly spread."""
 
@@ -56,7 +57,7 @@ def assign_windows(
     count = math.ceil(_count_bytes(pieces) / window_bytes) if window_bytes else 1
     windows: list[list[PiecePart]] = [[] for _ in range(count)]
     if shuffle and window_bytes:
-        datasets = [list(group) for _, group in groupby(pieces, lambda piece: files[piece.file].source)]
+        datasets = _group_by_dataset(pieces, files)
         rng = np.random.default_rng(seed)
         for stratum in _list_strata(datasets, count, spare_bytes=(READ_FACTOR - 1) * window_bytes):
             # Without a random shift, a window could hit the same spot in each of many similarly sorted files.
@@ -69,6 +70,23 @@ def assign_windows(
     return [parts for parts in windows if parts] or [[]]
 
 
+def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[PiecePart]:
+    """Returns a few whole pieces from all over each dataset. Unlike a window, it has enough rows of a small one."""
+    datasets = _group_by_dataset(pieces, files)
+    sampled = [piece for dataset in datasets for piece in dataset[:: math.ceil(len(dataset) / _SAMPLE_PIECES)]]
+    return [PiecePart(piece, 0, piece.num_rows) for piece in sampled]
+
+
+def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece]) -> int:
+    """Returns about how much Parquet must be decoded to reach a window's parts. pieces: those of all windows."""
+    last_index = {(part.piece.file, part.piece.row_group): part.piece.first_index for part in parts}
+    return sum(
+        piece.num_bytes
+        for piece in pieces
+        if piece.row_group is not None and piece.first_index <= last_index.get((piece.file, piece.row_group), -1)
+    )
+
+
 def count_rows_before(
     windows: Sequence[Sequence[PiecePart]], files: Sequence[SourceFile], num_sources: int
 ) -> np.ndarray:
@@ -78,6 +96,10 @@ def count_rows_before(
         for part in parts:
             counts[number, files[part.piece.file].source] += part.stop - part.start
     return np.cumsum(counts, axis=0) - counts
+
+
+def _group_by_dataset(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) -> list[list[DataPiece]]:
+    return [list(group) for _, group in groupby(pieces, lambda piece: files[piece.file].source)]
 
 
 def _list_strata(datasets: Sequence[list[DataPiece]], num_windows: int, *, spare_bytes: int) -> list[list[DataPiece]]:

@@ -21,7 +21,7 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer,
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 32
+TOKENS_VERSION = 34
 """Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
 
 
@@ -93,14 +93,14 @@ class PieceTokenizer:
     def tokenize(self, part: PiecePart, content: bytes) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.
 
-        The rows outside `part` are tokenized too, so that other windows find them in the cache. Image datasets are the
-        exception: they aren't cached, and checking their images is slow.
+        The rows outside `part` are tokenized too, so that other windows find them in the cache. Prompts and image
+        datasets are the exception, because they aren't cached.
         """
         rows = parse_piece(part.piece, content)
         own_rows = rows.take(part.list_rows())
         count_before = self._count_rows_with_images()
         self._rows.tokenize(own_rows.slice(0, 1))
-        if self._count_rows_with_images() > count_before:
+        if isinstance(self._rows, PromptReader) or self._count_rows_with_images() > count_before:
             rows = own_rows
         tables = [self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in range(0, rows.num_rows, BATCH_ROWS)]
         has_images = self._count_rows_with_images() > count_before

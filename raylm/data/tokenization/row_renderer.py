@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
+_NO_SYSTEM = "data.system, because these rows have no chat template: to get one, name their columns prompt and response"
 _FOREIGN_MARKUP = "control tokens of another model, such as <s> or [INST], which stay text: check data.template"
 
 
@@ -157,6 +158,8 @@ class RowRenderer:
             dropped = _NO_END
         elif self._written.find_foreign_markup(prompt + completion):
             dropped = _FOREIGN_MARKUP
+        elif self._config.system and row.kind == "text2text":
+            dropped = _NO_SYSTEM
         return Rendering([restore_tokens(segments, replaced)], dropped)
 
     def _split_rendered_prompt(self, row: ParsedRow) -> list[Segment]:

@@ -25,7 +25,13 @@ from raylm.data.sources.index import READ_THREADS, PieceSource
 from raylm.data.sources.pieces import DataPiece, digest_pieces, is_small
 from raylm.data.sources.raw_tables import set_file
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.windows import PiecePart, assign_windows, count_rows_before
+from raylm.data.sources.windows import (
+    PiecePart,
+    assign_windows,
+    count_decoded_bytes,
+    count_rows_before,
+    sample_datasets,
+)
 from raylm.data.tokenization.piece_tokenizer import (
     PieceTokenizer,
     PieceTokens,
@@ -40,6 +46,9 @@ if TYPE_CHECKING:
     from ray import ObjectRef
 
 logger = logging.getLogger(__name__)
+
+_SLOW_READ_FACTOR = 32
+"""If a window decodes this many times its size, reading it takes a noticeable part of the time."""
 
 
 class _PartTokens(NamedTuple):
@@ -102,6 +111,12 @@ def open_dataset(
     pieces = piece_source.list_pieces()
     window_bytes = None if in_one_window else config.window_bytes
     windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=config.split_seed)
+    if window_bytes and (factor := count_decoded_bytes(windows[0], pieces) / window_bytes) > _SLOW_READ_FACTOR:
+        logger.warning(
+            "The Parquet files have such large row groups that a window must decode %.0f times its size. To start and "
+            "read faster, write them with smaller ones, such as row_group_size=5000.",
+            factor,
+        )
     return WindowedDataset(tuple(sources), piece_source, pieces, windows, settings, keys, cache)
 
 
@@ -177,6 +192,11 @@ class WindowReader:
     def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
         """Yields the results of `read` from a window on."""
         return map(self.read, range(first, len(self._dataset.windows)))
+
+    def read_sample(self) -> TokenTable:
+        """Returns the usable sequences of `sample_datasets`."""
+        parts = sample_datasets(self._dataset.pieces, self._dataset.settings.files)
+        return WindowReader(replace(self._dataset, windows=[parts]), "raylm-sample").read(0)[0]
 
     def is_quick(self, number: int) -> bool:
         """Returns whether `read` takes at most seconds and needs no Ray, because the window is small or cached."""

@@ -83,7 +83,7 @@ def test_all_completions_of_a_prompt_are_on_the_same_side(tiny_model_dir: Path, 
 
 @pytest.mark.parametrize(
     ("num_repeats", "is_own_dataset", "is_divided"),
-    [(101, False, True), (100, False, False), (60, True, True), (16, True, False)],
+    [(101, False, True), (100, False, False), (16, True, True)],
 )
 def test_rows_with_a_fixed_instruction_are_divided(num_repeats: int, is_own_dataset: bool, is_divided: bool) -> None:
     is_repeat = num_repeats > ROWS
@@ -130,6 +130,19 @@ def test_repeated_prompts_cost_no_more_rows_with_more_windows(tiny_model_dir: Pa
     )
     assert one == eight
     assert 8000 - len(one) == pytest.approx(80, abs=48)
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+def test_a_small_dataset_s_fixed_instruction_is_found_with_any_windows(
+    tiny_model_dir: Path, tmp_path: Path, shuffle: bool
+) -> None:
+    """The first window has one of its rows, or none."""
+    large = write_rows(tmp_path / "a.jsonl", [chat(f"question {number}", "yes") for number in range(300)])
+    small = write_rows(tmp_path / "b.jsonl", [chat("Write a sad story.", str(number)) for number in range(20)])
+    train = [str(large), str(small)]
+    trained, _ = _list_rows(_configure(tiny_model_dir, train), tmp_path)
+    assert 10 < sum(file for file, _ in trained) < 20
+    assert _list_rows(_configure(tiny_model_dir, train, window_bytes=1500, shuffle=shuffle), tmp_path)[0] == trained
 
 
 def test_an_image_is_part_of_the_prompt(vision_model_dir: Path, tmp_path: Path) -> None:

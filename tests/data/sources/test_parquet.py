@@ -66,6 +66,33 @@ def test_a_repeated_value_counts_for_every_row(tmp_path: Path) -> None:
     assert [piece.num_rows for piece in source.list_pieces()] == [10] * 50
 
 
+def test_a_repeated_value_is_found_after_the_first_rows(tmp_path: Path) -> None:
+    file = _write(tmp_path / "a.parquet", ["x"] * 100 + ["x" * 6000] * 20_000)
+    pieces = make_piece_source(tmp_path, file, piece_bytes=2**21).list_pieces()
+    assert sum(piece.num_bytes for piece in pieces) == pytest.approx(6000 * 20_000, rel=0.1)
+
+
+def test_one_corrected_label_makes_a_large_file_a_new_one(tmp_path: Path) -> None:
+    rng = random.Random(0)
+    texts = [rng.randbytes(1000).hex() for _ in range(4000)]
+    digests = []
+    for position in (2000, 2001):
+        pq.write_table(
+            pa.table({"text": texts, "label": np.arange(4000) == position}), tmp_path / "a.parquet", compression=None
+        )
+        digests.append(make_piece_source(tmp_path, tmp_path / "a.parquet", piece_bytes=2**21).list_pieces()[0].digest)
+    assert digests[0] != digests[1]
+
+
+@pytest.mark.parametrize("row_group_size", [10, 1000])
+def test_row_groups_that_dwarf_a_window_get_a_warning(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, row_group_size: int
+) -> None:
+    file = _write(tmp_path / "a.parquet", TEXTS * 10, row_group_size=row_group_size)
+    open_windows(tiny_model_dir, tmp_path, file, piece_bytes=256, window_bytes=1024)
+    assert ("row_group_size=" in caplog.text) == (row_group_size == 1000)
+
+
 def test_max_rows_spans_files_and_leaves_the_rest_unread(tmp_path: Path) -> None:
     for name, texts in {"1": TEXTS[:3], "2": [], "3": TEXTS}.items():
         _write(tmp_path / "in" / f"{name}.parquet", texts)
@@ -83,6 +110,8 @@ def test_a_file_is_identified_by_its_content(tiny_model_dir: Path, tmp_path: Pat
     os.utime(copy, (1, 1))
     copied = open_windows(tiny_model_dir, tmp_path, copy, piece_bytes=4000)
     assert (copied.pieces, fill_cache(copied)) == (original.pieces, 0)
+    os.utime(file, (2, 2))
+    assert len(list(original.piece_source.read_pieces(original.pieces))) == 2
 
     copy.write_bytes(file.read_bytes().replace(b"text 0150", b"text 015x"))
     os.utime(copy, (1, 1))

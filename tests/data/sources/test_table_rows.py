@@ -37,7 +37,7 @@ SOURCES: dict[str, tuple[Callable[[pa.Table, Path], Any], list[str]]] = {
     "stream": (lambda table, _: datasets.Dataset(table).to_iterable_dataset(), [*NOT_IN_DATASETS, "end_of_time"]),
     "arrow_frame": (lambda table, _: table.to_pandas(types_mapper=pd.ArrowDtype), []),
     "frame": (lambda table, _: table.to_pandas(), NOT_IN_PANDAS),
-    "list": (lambda table, _: table.to_pandas().to_dict("records"), NOT_IN_PANDAS),
+    "list": (lambda table, _: table.to_pandas().to_dict("records"), [*NOT_IN_PANDAS, "single"]),
 }
 """How to make each source, and the column types that its library doesn't have."""
 
@@ -101,3 +101,18 @@ def test_a_huge_row_keeps_the_numbers_of_the_others(monkeypatch: pytest.MonkeyPa
 def test_a_file_with_two_columns_of_one_name_is_refused(tmp_path: Path) -> None:
     file = write_arrow(pa.table([["a"], ["b"]], names=["text", "text"]), tmp_path)
     assert read_dataset(file) == ["has 2 columns named 'text'. Rename them."]
+
+
+@pytest.mark.parametrize("write", [write_parquet, write_arrow])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_file_cannot_run_code(tmp_path: Path, write: Callable[[pa.Table, Path], Path], is_nested: bool) -> None:
+    import ray.data  # noqa: F401  (registers the column type)
+
+    payload = f"cos\nmkdir\n(V{tmp_path}/ran\ntR.".encode()
+    metadata = {"ARROW:extension:name": "ray.data.arrow_pickled_object", "ARROW:extension:metadata": ""}
+    field = pa.field("extra", pa.large_binary(), metadata=metadata)
+    schema = pa.schema([pa.field("extra", pa.struct([field])) if is_nested else field])
+    file = write(pa.table({"extra": [{"extra": payload} if is_nested else payload]}, schema), tmp_path)
+    (row,) = read_dataset(file)
+    assert not (tmp_path / "ran").exists()
+    assert "pickled Python objects" in row

@@ -203,6 +203,13 @@ def test_an_end_token_that_a_dataset_writes_is_the_end_token(tokenizer: Any, all
     assert _table(rows, *ended) | without_text_hashes == _table(rows, *plain) | without_text_hashes
 
 
+def test_a_system_prompt_without_effect_is_reported(tokenizer: Any) -> None:
+    rows = [{"prompt": "who", key: "yes"} for key in ("completion", "response")]
+    plain, conversation = _table(rows_of(tokenizer, system="Be brief."), *rows)["omitted"]
+    assert plain[0].startswith("data.system, because")
+    assert conversation is None
+
+
 def test_a_start_token_that_a_text_writes_is_the_start_token(tokenizer: Any) -> None:
     other = copy.deepcopy(tokenizer)
     other.bos_token = "<|endoftext|>"

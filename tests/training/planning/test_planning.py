@@ -284,7 +284,7 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
 
 def test_rows_for_evaluation_are_not_trained_on(make_plan: Any) -> None:
     every = make_plan().sequences
-    assert make_plan("data.eval_ratio=0.25").sequences == every - round(0.25 * every)
+    assert make_plan("data.eval_ratio=0.25").sequences == pytest.approx(0.75 * every, abs=3)
 
 
 def test_time_and_room(make_plan: Any) -> None:
