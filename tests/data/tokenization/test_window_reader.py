@@ -125,7 +125,7 @@ def test_unused_content_is_not_judged_by_the_few_rows_of_a_window(
     """A small dataset has only a row or two in each window. A column has content if a third of its values do."""
     labels = ["This is as long as a sentence." if number % every == 0 else "a" for number in range(12)]
     file = write_rows(
-        tmp_path / "a.jsonl", [{"text": "Who is it? " * 15, "url": "", "category": label} for label in labels]
+        tmp_path / "a.jsonl", [{"text": "Who is it? " * 15, "url": "", "extra": label} for label in labels]
     )
     dataset = open_windows(tiny_model_dir, tmp_path, file, window_bytes=256, max_seq_len=512)
     reader = WindowReader(dataset, "test")
