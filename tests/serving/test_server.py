@@ -119,10 +119,15 @@ def test_every_preset_is_served_as_it_is_trained(server: Running, tokenizer: Any
             body |= {"add_generation_prompt": False, "add_special_tokens": False}
             if "tools" in conversation:
                 body["tools"] = conversation["tools"]
+            opens_thinking = name.startswith("deepseek_r1")  # only in a prompt, like the official templates below
+            if opens_thinking:
+                body |= {"messages": messages[:-1], "add_generation_prompt": True}
             answer = server.get("/tokenize", "POST", json=body)
             assert answer.status_code == 200, (name, answer.text)
             served = answer.json()["tokens"]
-            if "<|im_end|>" not in template.to_jinja():  # this tokenizer lacks the end token, so raylm appends its own
+            if opens_thinking:
+                ids = ids[: trained.loss_mask.argmax()]
+            elif "<|im_end|>" not in template.to_jinja():  # this tokenizer lacks the end token, so raylm adds its own
                 assert ids.pop() == tokenizer.eos_token_id
                 served = served[: len(ids)]
             assert served == ids, (name, conversation)

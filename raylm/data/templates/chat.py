@@ -19,6 +19,7 @@ from raylm.models.template_defaults import add_default_variable, remove_default_
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
 DROPPED_THINKING = "the thinking of an assistant turn"
 
 
