@@ -18,7 +18,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
-from raylm.config.data import SourceConfig
+from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.sources.resolve import list_files
 from raylm.evaluation.local_scorer import LocalScorer
@@ -101,7 +101,7 @@ def main() -> None:
 
     name = options.task
     prompt = "{{ query }}" + ("" if name == "openbook_qa" else "\nAnswer:")
-    data = SourceConfig(path=f"{options.data}/{name}.jsonl")
+    data = EvalSourceConfig(path=f"{options.data}/{name}.jsonl")
     task = TaskConfig(data=data, prompt=prompt, choices="choices", answer="gold")
     scorer = LocalScorer(EvaluateConfig(model=options.model, tasks=(name,), precision="fp32"), [])
     scorer.load(options.model, needs_chat=False)

@@ -29,7 +29,7 @@ def main() -> None:
     parser.add_argument("--rounded", default="int8,fp8,int4", help="types to measure with plain rounding")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     options = parser.parse_args()
-    rows = read_source_rows(list_files([SourceConfig(path=options.data)]), options.rows)
+    rows = read_source_rows(list_files([SourceConfig(path=options.data)], for_training=False), options.rows)
     with tempfile.TemporaryDirectory() as scratch:
         known = Path(scratch, "known.jsonl")
         held_out = Path(scratch, "held-out.jsonl")
