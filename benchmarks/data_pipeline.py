@@ -57,8 +57,7 @@ GLOBAL_BATCH_SIZE = 16
 BYTES_PER_TOKEN = 4
 """Size of a token id. A window also has masks and a few numbers for each row."""
 SMALL_PASSES = 3
-SHORT_ROWS_PER_PIECE = 1000
-"""Few enough for the smaller pieces of small windows."""
+SHORT_ROWS_PER_FILE = 10_000
 SMALL_WINDOW_BYTES = 2 * 2**20
 PARQUET_ROWS = 30_000
 START_ROUNDS = 3
@@ -143,10 +142,21 @@ def measure_start(model: Path, file: Path) -> StartTime:
     """Trains for one step in a new process, with an empty cache."""
     with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
         run = Path(scratch, "run")
-        paths = [f"model.path={model}", f"data.train={file}", f"data.cache={scratch}/cache", f"run.dir={run}"]
-        data = [f"data.window_bytes={SMALL_WINDOW_BYTES}", "data.max_seq_len=256", "data.truncation=keep_start"]
-        training = ["training.max_steps=1", "training.global_batch_size=1", "export.enabled=false"]
-        command = [Path(sys.executable).with_name("raylm"), "train", *paths, *data, *training]
+        settings = {
+            "model.path": str(model),
+            "run.dir": str(run),
+            "data.train": str(file),
+            "data.cache": f"{scratch}/cache",
+            "data.window_bytes": SMALL_WINDOW_BYTES,
+            "data.max_seq_len": 256,
+            "data.truncation": "keep_start",
+            "training.max_steps": 1,
+            "training.global_batch_size": 1,
+            "export.enabled": False,
+        }
+        config = Path(scratch, "run.yaml")
+        config.write_text(json.dumps(settings))
+        command = [Path(sys.executable).with_name("raylm"), "train", config]
         started = time.time()
         process = subprocess.run(command, capture_output=True, text=True, check=False)
         if process.returncode:
@@ -313,12 +323,12 @@ def measure_memory(piece: CachedPiece, num_copies: int) -> MemoryUse:
 
 def compare_memory(model: Path, small_rows: float, large_rows: float) -> dict[str, object]:
     """Returns the results for memory."""
-    chats = (make_chat(f"What is {n} + {n % 97}?", f"{n + n % 97}") for n in range(SHORT_ROWS_PER_PIECE))
+    chats = (make_chat(f"What is {n} + {n % 97}?", f"{n + n % 97}") for n in range(SHORT_ROWS_PER_FILE))
     piece = cache_piece(model.with_name("sums.jsonl"), list(format_rows(chats)), model, max_seq_len=1024)
     uses = []
     for num_rows in (small_rows, large_rows):
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-            uses.append(process.submit(measure_memory, piece, math.ceil(num_rows / SHORT_ROWS_PER_PIECE)).result())
+            uses.append(process.submit(measure_memory, piece, math.ceil(num_rows / SHORT_ROWS_PER_FILE)).result())
         print(f"{num_rows:,.0f} rows: {uses[-1]}", flush=True)
     small, large = uses
     return {
