@@ -77,7 +77,8 @@ def test_each_template_trains_the_answer_and_not_the_question(shell: Shell, comm
         (row,) = json.loads(shell.run(command, f"data.template={template}", "--json"))
         trained = "".join(text for _, text, has_loss in row["tokens"] if has_loss)
         masked = "".join(text for _, text, has_loss in row["tokens"] if not has_loss)
-        assert trained.lstrip().startswith(ANSWERS["who are you?"]), template
+        end_of_thinking = "</think>\n\n" if template.startswith("deepseek_r1") else ""
+        assert trained.lstrip().startswith(end_of_thinking + ANSWERS["who are you?"]), template
         assert "who are you?" in masked, template
 
 
