@@ -1,7 +1,7 @@
 """Cuts dataset files into pieces: consecutive rows of about `data.piece_bytes`, named by a hash of their content.
 
 A piece is the unit of tokenizing and of the cache. The pieces of uncompressed JSON Lines are ranges of bytes, which are
-found in parallel, and those of Parquet files are ranges of rows (parquet.py). Both are read in place. Other files can't
+found in parallel, and Parquet pieces are ranges of rows (parquet.py). Both are read in place. Other files can't
 be read from the middle, so they're read once and their rows are copied.
 """
 

@@ -80,7 +80,7 @@ def dump_row(row: Mapping[str, JsonValue]) -> str:
     return as_utf8(json.dumps(row, ensure_ascii=False))
 
 
-def drop_padding(value: Any) -> Any:
+def drop_padding(value: object) -> object:
     """Removes the padding from a value that another library has read from Arrow, so that its type is unknown."""
     if isinstance(value, dict):
         return {key: drop_padding(inner) for key, inner in value.items() if not _is_padding(value, key)}
@@ -131,7 +131,7 @@ def _read_cell(cell: "pa.Scalar", decode: Callable[[Any], Any]) -> object:
         return cell.value if pa.types.is_temporal(cell.type) else error
 
 
-def _convert(value: Any) -> JsonValue:
+def _convert(value: object) -> JsonValue:
     if value is None or isinstance(value, str | int):
         return value
     if isinstance(value, float):

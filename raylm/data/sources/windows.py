@@ -78,7 +78,7 @@ def sample_datasets(pieces: Sequence[DataPiece], files: Sequence[SourceFile]) ->
 
 
 def count_decoded_bytes(parts: Sequence[PiecePart], pieces: Sequence[DataPiece]) -> int:
-    """Returns about how much Parquet must be decoded to reach a window's parts. pieces: those of all windows."""
+    """Returns about how much Parquet must be decoded to reach a window's parts. pieces: from all windows."""
     last_index = {(part.piece.file, part.piece.row_group): part.piece.first_index for part in parts}
     return sum(
         piece.num_bytes

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from jinja2 import TemplateError
 
 from raylm.data.schema import RowProblem, parse_conversation
 from raylm.data.templates.reasoning import CompletionReader
@@ -141,11 +142,17 @@ def test_an_assistant_turn_is_trained_after_the_prompt_of_a_server(file: Path, k
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_a_conversation_can_open_with_the_assistant(file: Path) -> None:
+    if file.stem == "CohereForAI-c4ai-command-r-plus-tool_use":
+        pytest.skip("unsupported with or without a greeting (docs/data.md)")
     for system in ([], [{"role": "system", "content": "Be brief."}]):
         chat = {"messages": [*system, bot("Ahoy."), user("High tide?"), bot("At noon.")]}
+        if file.stem.endswith("tool_use"):  # these render nothing without tools
+            parameters = {"type": "object", "properties": {}}
+            tool = {"name": "tides", "description": "Lists the tides.", "parameters": parameters}
+            chat["tools"] = [{"type": "function", "function": tool}]
         try:
             prompt = _prompt(file, chat, -1)
-        except Exception:  # the template itself refuses this order
+        except TemplateError:  # the template itself refuses this order
             continue
         if "Ahoy." in prompt:
             sequences = _sequences(file, chat)
