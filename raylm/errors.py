@@ -85,6 +85,10 @@ class RunDirError(RaylmError):
     """A run directory that cannot be written, or that belongs to another run."""
 
 
+class StorageError(RunDirError):
+    """A run's object storage that cannot be reached, or that refuses a request."""
+
+
 class CheckpointError(RaylmError):
     """A checkpoint that cannot be written, is incomplete, or belongs to another configuration."""
 

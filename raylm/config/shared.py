@@ -27,8 +27,7 @@ class RunConfig(BaseConfig):
     """Folder for all files of the run, such as `$SCRATCH/runs/a`. On a cluster, all nodes need access to it."""
     storage_path: Location | None = None
     """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With a URI, such
-    as `s3://bucket/runs`, the nodes of a cluster need no shared folder: checkpoints and the exported model are stored
-    there."""
+    as `s3://bucket/runs`, the nodes of a cluster need no shared folder: the whole run is stored there."""
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed of the data order, dropout and the initialization of new weights."""
     overwrite: bool = False

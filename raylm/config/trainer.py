@@ -332,9 +332,6 @@ class CheckpointConfig(BaseConfig):
     """Whether a lower or a higher value is better. Default: `max` for accuracies and rewards, otherwise `min`."""
     asynchronous: bool = True
     """Write checkpoints while training continues. Needs host memory for a copy of the state of each rank."""
-    mirror: Location | None = None
-    """Folder or URI (`s3://bucket/runs/a`) to which each checkpoint is copied. `training.resume=auto` continues
-    from it if `run.dir` has no checkpoint, and `training.resume` accepts the URI of a checkpoint."""
 
     @model_validator(mode="after")
     def check_intervals(self) -> Self:

@@ -22,13 +22,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.errors import ModelError
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.generation_config import list_eos_token_ids
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
 from raylm.utils.locks import is_locked, lock_file, work_folder
+from raylm.utils.remote_path import PathT
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -233,14 +234,14 @@ def is_embedding_model(model: str) -> bool:
     return any(name in MODEL_MAPPING_NAMES.values() for name in read_config_json(model).get("architectures") or ())
 
 
-def list_model_files(folder: Path) -> list[Path]:
+def list_model_files(folder: PathT) -> list[PathT]:
     """Returns the files in a model or adapter folder that an export writes. Other files, such as a license or a
     conversion to another format, belong to the user."""
-    files = [path for path in folder.iterdir() if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
+    files = [path for path in folder.glob("*") if any(fnmatch.fnmatch(path.name, pattern) for pattern in _MODEL_FILES)]
     card = folder / "README.md"
     if card.is_file() and card.read_text() == sign_card(card.read_text().rpartition(_SIGNATURE)[0]):
         files.append(card)
-    return files
+    return cast("list[PathT]", files)
 
 
 def sign_card(card: str) -> str:

@@ -16,7 +16,8 @@ from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.runs.metrics import JsonlTail
+from raylm.runs.metrics import read_jsonl
+from raylm.utils.remote_path import AnyPath
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
@@ -87,9 +88,9 @@ class Attempt:
         return bool(self.settings["training"]["precision"] == other.settings["training"]["precision"])
 
 
-def read_attempts(run_dir: Path) -> list[Attempt]:
+def read_attempts(run_dir: AnyPath) -> list[Attempt]:
     """Returns the attempts of a run, the first one first. Raises RunDirError if the run has another format."""
-    lines = JsonlTail(run_dir / ATTEMPTS_FILE, from_start=True).read()
+    lines = read_jsonl(run_dir / ATTEMPTS_FILE)
     if any(line.get("format") != FORMAT for line in lines):
         raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     return [Attempt.from_json(line) for line in lines]

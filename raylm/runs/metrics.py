@@ -16,9 +16,12 @@ from pydantic import JsonValue
 
 from raylm.config.train import TrainConfig
 from raylm.utils.files import write_atomically
+from raylm.utils.remote_path import AnyPath
 
 if TYPE_CHECKING:
     import pandas as pd
+
+JsonLine = dict[str, Any]
 
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
@@ -141,7 +144,7 @@ class JsonlTail:
             self._offset = status.st_size
             self._inode = status.st_ino
 
-    def read(self) -> list[dict[str, Any]]:
+    def read(self) -> list[JsonLine]:
         """Returns the lines that were added since the last call."""
         try:
             with self._path.open("rb") as file:
@@ -153,21 +156,32 @@ class JsonlTail:
                 text = file.read()
         except FileNotFoundError:
             return []
-        complete = text[: text.rfind(b"\n") + 1]
-        self._offset += len(complete)
-        lines = []
-        for line in complete.splitlines():
-            with suppress(ValueError):  # incomplete because the disk was full
-                lines.append(json.loads(line))
-        return lines
+        self._offset += text.rfind(b"\n") + 1
+        return _parse_lines(text)
 
 
-def read_metrics(run_dir: Path) -> list[dict[str, Any]]:
+def read_jsonl(path: AnyPath) -> list[JsonLine]:
+    """Returns the complete lines of a JSONL file, or none if it doesn't exist."""
+    try:
+        return _parse_lines(path.read_bytes())
+    except FileNotFoundError:
+        return []
+
+
+def _parse_lines(text: bytes) -> list[JsonLine]:
+    lines = []
+    for line in text.split(b"\n")[:-1]:
+        with suppress(ValueError):  # incomplete because the disk was full
+            lines.append(json.loads(line))
+    return lines
+
+
+def read_metrics(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the lines of metrics.jsonl."""
-    return JsonlTail(run_dir / METRICS_FILE, from_start=True).read()
+    return read_jsonl(run_dir / METRICS_FILE)
 
 
-def read_metrics_dataframe(run_dir: Path) -> "pd.DataFrame":
+def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
     """Returns metrics.jsonl with one row for each step, in which the lines of this step are joined."""
     import pandas as pd
 
@@ -177,9 +191,9 @@ def read_metrics_dataframe(run_dir: Path) -> "pd.DataFrame":
     return pd.DataFrame(list(steps.values())) if steps else pd.DataFrame(columns=["step", "time"])
 
 
-def read_events(run_dir: Path) -> list[dict[str, Any]]:
+def read_events(run_dir: Path) -> list[JsonLine]:
     """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written."""
-    lines = JsonlTail(run_dir / EVENTS_FILE, from_start=True).read()
+    lines = read_jsonl(run_dir / EVENTS_FILE)
     events = [line for line in lines if EXPORT_PERCENT not in line]
     phase = "starting"
     for event in events:

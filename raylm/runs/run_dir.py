@@ -11,11 +11,10 @@ A start has two steps, so that a run that is refused changes nothing: `open_run_
 import fnmatch
 import hashlib
 import secrets
-import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
@@ -26,13 +25,13 @@ from raylm.errors import RunDirError
 from raylm.models.folder import get_user_cache, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
-from raylm.runs.checkpoints.mirror import check_unused, check_writable, is_stored
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.utils.locks import lock_file
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
+from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
 CONFIG_FILE = "config.yaml"
@@ -69,15 +68,24 @@ class RunDir:
     token: str = ""
     """A new random string for each process that opens the run directory."""
     uri: str | None = None
-    """URI of the results in object storage, if each node has a run directory of its own
-    (training/launch/file_sync.py)."""
+    """The run's URI if it's in object storage. `path` is then each node's working copy (runs/storage.py)."""
+
+    @property
+    def store(self) -> AnyPath:
+        """Where the run is kept: its URI, or else its folder."""
+        return RemotePath.from_url(self.uri) if self.uri else self.path
+
+    @property
+    def checkpoints(self) -> AnyPath:
+        """Folder of checkpoints."""
+        return self.store / _CHECKPOINTS
+
+    def read_saved_step(self) -> int | None:
+        """Returns the step of the last checkpoint that was written, or None."""
+        return int(self.saved_step.read_text()) if self.saved_step.is_file() else None
 
     start = _Path("raylm-start")
     """Folder for the events and rejected rows of a run that has not begun."""
-    checkpoints = _Path("checkpoints")
-    """Folder of checkpoints."""
-    fetched = _Path("fetched")
-    """Checkpoints of other runs, copied from object storage."""
     export = _Path("export")
     """Folder of the exported model."""
     exported_step = _Path("exported_step.txt")
@@ -121,10 +129,10 @@ class RunDir:
         """Returns stored settings of this run with the present paths of its copies, because the run may have moved."""
 
         def locate(source: SourceConfig) -> SourceConfig:
-            path = self.datasets.absolute() / get_basename(source.path)
-            return (
-                source.model_copy(update={"path": str(path)}) if find_digest(source.path) and path.is_dir() else source
-            )
+            if not find_digest(source.path):
+                return source
+            path = parse_path(self.copies.locate(get_basename(source.path)))
+            return source.model_copy(update={"path": to_location(path)}) if path.is_dir() else source
 
         sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
         return config.model_copy(update={"data": config.data.model_copy(update=sources)})
@@ -146,10 +154,13 @@ class RunDir:
 
 
 _MODEL_FOLDERS = ("export", "adapter")
-_CHECKPOINT_FOLDERS = ("checkpoints", "fetched")
-_RESULTS = (*_MODEL_FOLDERS, *_CHECKPOINT_FOLDERS, METRICS_FILE)
+MODEL_CONFIGS = ("config.json", "adapter_config.json")
+"""The files that make a folder a model or an adapter."""
+_CHECKPOINTS = "checkpoints"
+_RESULTS = (*_MODEL_FOLDERS, _CHECKPOINTS, METRICS_FILE)
 """Results of a run. A run without them took no step, so a new run may replace it without `run.overwrite`."""
 _NAMES = (
+    _CHECKPOINTS,
     *(value.name for value in vars(RunDir).values() if isinstance(value, _Path)),
     ATTEMPTS_FILE,
     CONFIG_FILE,
@@ -172,36 +183,53 @@ _NAMES = (
     "wandb",
 )
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
+_NEEDED_BY_START = ("ranks", "raylm-start", COPIES_FOLDER)
+_NOT_HISTORY = (*_NEEDED_BY_START, *_MODEL_FOLDERS, _CHECKPOINTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE)
+HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
+"""The small files and folders that record what a run has done."""
 
 
-def delete_run(path: Path, *, keep: Iterable[str] = ()) -> None:
+def delete_run(path: AnyPath, *, keep: Iterable[str] = ()) -> None:
     """Deletes all files that raylm has written into a run directory. Files of the user are kept, also those next to
     exported models and checkpoints. keep: names of further files to keep."""
-    (path / _DELETING).touch()
+    (path / _DELETING).write_bytes(b"")
+    present = {entry.name for entry in path.glob("*")}
     for name in _NAMES:
         if name in keep:
             continue
-        entry = path / name
-        if name in _CHECKPOINT_FOLDERS:
-            _delete([*list_checkpoint_folders(entry), *entry.glob(".step-*")])
-        elif name in _MODEL_FOLDERS and entry.is_dir():
-            _delete(list_model_files(entry))
-        elif name == COPIES_FOLDER:
-            CopyFolder(entry).delete_copies()
-        else:
-            _delete([entry])
-        if entry.is_dir() and not entry.is_symlink() and not any(entry.iterdir()):  # a link can lead to a larger disk
-            entry.rmdir()
-        _delete(path.glob(f".{name}.*[0-9]"))  # incomplete files of a killed process
-    (path / _DELETING).unlink()
+        if name in present:
+            _delete_entry(path / name)
+        _delete(path / partial for partial in fnmatch.filter(present, f".{name}.*[0-9]"))  # left by a killed process
+    delete_path(path / _DELETING)
 
 
-def _delete(paths: Iterable[Path]) -> None:
+def clear_working_copy(run: RunDir) -> None:
+    """Deletes raylm's files in the local folder, except for what the starting attempt needs."""
+    delete_run(run.path, keep=_NEEDED_BY_START)
+
+
+def delete_model(folder: AnyPath) -> None:
+    """Deletes an exported model or adapter. Its configuration goes first, so the rest can't be loaded."""
+    _delete(sorted(list_model_files(folder), key=lambda path: path.name not in MODEL_CONFIGS))
+
+
+def _delete_entry(entry: AnyPath) -> None:
+    if entry.name == _CHECKPOINTS:
+        _delete([*list_checkpoint_folders(entry), *entry.glob(".step-*")])
+    elif entry.name in _MODEL_FOLDERS and entry.is_dir():
+        delete_model(entry)
+    elif entry.name == COPIES_FOLDER:
+        assert isinstance(entry, Path), "`begin_run` deletes the copies in object storage"
+        CopyFolder(entry).delete_copies()
+    else:
+        delete_path(entry)
+    if entry.is_dir() and not entry.is_symlink() and not any(entry.glob("*")):  # a link can lead to a larger disk
+        delete_path(entry)
+
+
+def _delete(paths: Iterable[AnyPath]) -> None:
     for path in paths:
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink(missing_ok=True)
+        delete_path(path)
 
 
 def locate_run_dir(config: TrainConfig) -> Path:
@@ -254,27 +282,25 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     Raises RunDirError if the folder was not created by raylm, has results of another run, or has a file that this run
     reads and would delete.
     """
-    run = RunDir(locate_run_dir(config))
-    path = run.path
-    mirror = config.checkpoint.mirror or ""
-    if mirror and not get_scheme(mirror) and Path(mirror).expanduser().resolve().is_relative_to(path.resolve()):
-        raise RunDirError("checkpoint.mirror", f"{mirror} is inside run.dir.", "Use a folder on another disk.")
-    if path.exists() and not path.is_dir():
+    run = RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))
+    path = run.store
+    if path.is_file():
         raise RunDirError(str(path), "is a file.", "Choose another run.dir.")
-    if not path.is_dir() or not any(path.iterdir()):
+    names = {entry.name for entry in path.glob("*")}
+    if not names:
         return run
-    if not (path / MARKER).is_file():
+    if MARKER not in names:
         raise RunDirError(
             str(path),
             "is not empty and not a run directory of raylm.",
             "Choose another run.dir.",
         )
-    if (path / _DELETING).exists():
+    if _DELETING in names:
         return run
     if config.training.resume:
         check_run_format(path)
         return run
-    if not config.run.overwrite and any((path / name).exists() for name in _RESULTS):
+    if not config.run.overwrite and names.intersection(_RESULTS):
         raise RunDirError(
             str(path),
             "contains another run.",
@@ -284,12 +310,12 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     return run
 
 
-def check_run_format(run_dir: Path) -> None:
+def check_run_format(run_dir: AnyPath) -> None:
     """Raises RunDirError if another version of raylm has written a run in a format that this one cannot read."""
     read_attempts(run_dir)  # which checks the format of each
 
 
-def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
+def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
     """Raises RunDirError if the start of the run would delete its base model, adapter or data."""
     sources = [*config.data.train, *config.data.eval]
     inputs: list[str | None] = [config.model.path, config.data.template]
@@ -297,28 +323,30 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     inputs.append(config.lora_or_default.adapter)
     if config.rollout:
         inputs.append(config.rollout.replay)
+    root = _make_comparable(str(run_dir))
     for name in filter(None, inputs):
-        path = Path(name).expanduser().resolve()
-        if path.is_relative_to(run_dir.resolve()):
-            first = next(iter(path.relative_to(run_dir.resolve()).parts), "rollouts")
+        path = _make_comparable(name)
+        if path.is_relative_to(root):
+            first = next(iter(path.relative_to(root).parts), "rollouts")
             if first != COPIES_FOLDER and fnmatch.filter(_NAMES, first):  # `begin_run` keeps the copies that it reads
                 raise RunDirError(
                     str(run_dir),
-                    f"contains {name}, which this run reads and would delete.",
+                    f"contains {format_path(name)}, which this run reads and would delete.",
                     "Choose another run.dir, or move the file.",
                 )
+
+
+def _make_comparable(location: str) -> PurePath:
+    return PurePath(format_path(location)) if get_scheme(location) else Path(location).expanduser().resolve()
 
 
 def describe_existing_result(run: RunDir) -> str | None:
     """Describes a result that shows that a run has had a checkpoint, such as its exported model. None if it has
     none."""
     results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
-    if run.uri:  # the folder of a node can be that of an older run
-        results[METRICS_FILE] = "metrics"  # which are copied at the end
-        return next((text for name, text in results.items() if is_stored(join_url(run.uri, name))), None)
     if run.saved_step.is_file():
         results[run.saved_step.name] = f"trained at least up to step {run.saved_step.read_text()}"
-    return next((text for name, text in results.items() if (run.path / name).is_file()), None)
+    return next((text for name, text in results.items() if (run.store / name).is_file()), None)
 
 
 @contextmanager
@@ -329,30 +357,31 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
     written, is in use, or fails `check_run_dir`.
     """
     run = RunDir(check_run_dir(config).path, secrets.token_hex(8), resolve_storage_uri(config))
-    with lock_file(run.path / MARKER, wait_s=wait_s):
+    with lock_file(run.path / MARKER, wait_s=wait_s) as lock:
         check_run_dir(config)  # again, because another process may have used it before the lock
-        if (run.path / _DELETING).exists():
-            delete_run(run.path, keep=[COPIES_FOLDER])
-        if config.checkpoint.mirror:
-            check_writable(config.checkpoint.mirror)
-            if not config.training.resume:
-                check_unused(config.checkpoint.mirror)
-        if run.uri and not (config.training.resume or config.run.overwrite) and describe_existing_result(run):
-            remedy = "Choose another run.dir, or replace it with run.overwrite=true."
-            raise RunDirError(format_path(run.uri), "contains another run.", remedy)
+        store = run.store
+        if not (store / MARKER).is_file():
+            (store / MARKER).write_bytes(b"")
+        if (store / _DELETING).is_file():
+            delete_run(store, keep=[COPIES_FOLDER])
         _delete([run.start, *run.ranks.glob("attempt-*")])
         run.start.mkdir()
         run.ranks.mkdir(exist_ok=True)
         run.attempt_marker.touch()
-        yield run
+        try:
+            yield run
+        finally:
+            delete_path(run.attempt_marker)
+            lock.truncate(0)
 
 
 def begin_run(config: TrainConfig, run: RunDir) -> None:
     """Deletes the earlier run, unless this one resumes it, and removes old requests to stop or pause. Writes
     config.yaml. Called after all checks."""
     if not config.training.resume:
-        delete_run(run.path, keep=("ranks", run.start.name, COPIES_FOLDER))
-    if not config.training.resume or not (run.uri or read_attempts(run.path)):  # no earlier attempt needs a copy
+        for place in {run.store, run.path}:
+            delete_run(place, keep=_NEEDED_BY_START)
+    if not read_attempts(run.path):  # no earlier attempt needs a copy
         _delete_unread_copies(config, run)
     outdated = [run.path / name for name in (STOP_FILE, PAUSE_FILE, REJECTED_FILE)]  # each attempt lists these rows
     for file in (run.failure, run.stopped, run.stuck, *outdated):
@@ -377,6 +406,8 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     """Returns the settings that a run stores: without secrets, the temporary folder of a job, and the switches of a
     single command. With these switches, training with the run's config.yaml would replace its results."""
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
+    if config.run.storage_path and resolve_storage_uri(config):  # the working copy's path differs between machines
+        settings["run"]["dir"] = str(locate_run_dir(config).relative_to(_get_local_base(config.run.storage_path)))
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

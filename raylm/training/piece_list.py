@@ -6,26 +6,23 @@ from itertools import zip_longest
 from pathlib import Path
 
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.errors import DataError
-from raylm.runs.checkpoints.mirror import copy_results
+from raylm.errors import StorageError
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.utils.files import write_atomically
-from raylm.utils.filesystem import join_url, open_object
+from raylm.utils.remote_path import AnyPath
 
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
-    """Writes the position and the digest of each piece of the training data. Raises RunDirError."""
+    """Writes the position and the digest of each piece of the training data."""
     content = {"piece_bytes": dataset.settings.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
     write_atomically(run.path / PIECES_FILE, json.dumps(content))
-    if run.uri:  # now, because another machine may resume the run after this one is lost
-        copy_results(run.path, run.uri, pattern=PIECES_FILE)
 
 
-def describe_changed_piece(earlier_run: str, dataset: WindowedDataset) -> str:
+def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> str:
     """Returns a sentence that names the first piece in which data differ from those of an earlier run. Empty if there
     is none, or no list to compare with. earlier_run: its run directory or URI."""
-    with suppress(OSError, ValueError, KeyError, DataError), open_object(join_url(earlier_run, PIECES_FILE)) as stream:
-        content = json.loads(stream.read())
+    with suppress(OSError, ValueError, KeyError, StorageError):
+        content = json.loads((earlier_run / PIECES_FILE).read_bytes())
         if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:
             return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
     return ""

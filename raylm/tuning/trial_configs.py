@@ -25,7 +25,6 @@ from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
 from raylm.utils.cluster import is_local
-from raylm.utils.filesystem import join_url
 
 logger = logging.getLogger(__name__)
 
@@ -151,8 +150,6 @@ class TrialConfigs:
             "run.storage_path": None,
             "run.overwrite": False,
             "export.enabled": False,
-            # One mirror per trial, because a mirror holds the checkpoints of one run only.
-            "checkpoint.mirror": merged.checkpoint.mirror and join_url(merged.checkpoint.mirror, f"{number:04d}"),
             "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
             "checkpoint.keep_best": True,
             # A stopped trial saves once more. It must keep the checkpoint before, which may be a report.

@@ -17,9 +17,9 @@ import time
 from pathlib import Path
 
 import torch
+from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror
 
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoint_folders, open_state, read_meta
-from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror
 from raylm.runs.metrics import read_metrics
 from tests.training.support import Rows, make_config, run_in_process
 

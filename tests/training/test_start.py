@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 import torch
+from raylm.runs.checkpoints.mirror import copy_results
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter

@@ -1,4 +1,4 @@
-"""Finds, reads and deletes checkpoints. runs/checkpoints/writer.py writes them.
+"""Finds, reads and deletes checkpoints, in a folder or in object storage. writer.py writes them.
 
 A checkpoint is a folder such as `step-00000020`. Each rank has a file in it, `state-00001-of-00002.safetensors`, with
 pieces of named tensors (runs/checkpoints/state.py) under the keys `NAME@START`. checkpoint.json has the step, the
@@ -12,13 +12,16 @@ import json
 import math
 import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raylm.config.base import flatten
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
+from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, PathT, RemotePath, retry
 from raylm.version import __version__
 
 if TYPE_CHECKING:
@@ -49,7 +52,7 @@ def format_checkpoint_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
-def parse_checkpoint_step(path: Path) -> int:
+def parse_checkpoint_step(path: AnyPath) -> int:
     """Returns the step in the folder name of a checkpoint, which may have been deleted meanwhile."""
     return int(path.name.removeprefix("step-"))
 
@@ -83,18 +86,19 @@ class CheckpointMeta:
     window_start: Sequence[int] = ()
 
 
-def list_checkpoint_folders(root: Path) -> list[Path]:
+def list_checkpoint_folders(root: PathT) -> list[PathT]:
     """Returns the folders of a run's checkpoints, oldest first, also incomplete ones. Links, and copies under other
     names such as `step-00000020-backup`, belong to the user."""
-    return [path for path in sorted(root.glob("step-*")) if path.name[5:].isdecimal() and not path.is_symlink()]
+    folders = [path for path in root.glob("step-*") if path.name[5:].isdecimal() and not path.is_symlink()]
+    return cast("list[PathT]", sorted(folders, key=parse_checkpoint_step))
 
 
-def list_checkpoints(root: Path) -> list[Path]:
+def list_checkpoints(root: PathT) -> list[PathT]:
     """Returns the complete checkpoints of a run, oldest first. Checks file sizes, not digests."""
     return [path for path in list_checkpoint_folders(root) if _is_complete(path)]
 
 
-def find_newest_checkpoint(root: Path) -> Path | None:
+def find_newest_checkpoint(root: PathT) -> PathT | None:
     """Returns the newest complete checkpoint, or None."""
     return next(iter(reversed(list_checkpoints(root))), None)
 
@@ -108,7 +112,7 @@ def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointM
     return min(scored, key=lambda meta: (meta.score, meta.step), default=None)
 
 
-def find_checkpoint(root: Path, step: int | str) -> Path:
+def find_checkpoint(root: PathT, step: int | str) -> PathT:
     """Returns the checkpoint of a step, or the `last` or `best` one. Raises CheckpointError if there is none."""
     checkpoints = [read_meta(path) for path in list_checkpoints(root)]
     if step == "best":
@@ -119,28 +123,23 @@ def find_checkpoint(root: Path, step: int | str) -> Path:
         wanted = {"best": " with a finite checkpoint.metric", "last": ""}.get(str(step), f" of step {step}")
         steps = ", ".join(str(meta.step) for meta in checkpoints) or "none"
         raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.")
-    return root / format_checkpoint_name(chosen.step)
+    return cast("PathT", root / format_checkpoint_name(chosen.step))
 
 
-def read_meta(path: Path) -> CheckpointMeta:
+def read_meta(path: AnyPath) -> CheckpointMeta:
     """Reads checkpoint.json. Raises CheckpointError if the checkpoint is missing, incomplete or has another format."""
     if not path.is_dir():
         raise CheckpointError(str(path), "there is no such checkpoint.", "Set training.resume=auto or a step-… folder.")
     if not _is_complete(path):
         raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with training.resume=PATH.")
-    return parse_meta((path / META_FILE).read_bytes(), str(path))
-
-
-def parse_meta(content: bytes, where: str) -> CheckpointMeta:
-    """Parses checkpoint.json. where: the checkpoint, for messages. Raises CheckpointError for another format."""
-    raw = json.loads(content)
+    raw = json.loads((path / META_FILE).read_bytes())
     if raw["format"] != FORMAT:
-        raise CheckpointError(where, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+        raise CheckpointError(str(path), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     attempts = tuple(map(Attempt.from_json, raw["attempts"]))
     return CheckpointMeta(**{**raw, "attempts": attempts})
 
 
-def open_state(path: Path, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
+def open_state(path: AnyPath, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
     """Returns the tensors of a checkpoint, which are read on access. Each rank verifies the digests of some files.
 
     Raises CheckpointError if a file is damaged.
@@ -152,15 +151,15 @@ def open_state(path: Path, meta: CheckpointMeta, *, rank: int = 0, world_size: i
 class SavedState(Mapping[str, "Tensor"]):
     """Full tensors by name, on the CPU. Each is joined from its pieces on access."""
 
-    def __init__(self, path: Path, meta: CheckpointMeta) -> None:
+    def __init__(self, path: AnyPath, meta: CheckpointMeta) -> None:
         """Raises CheckpointError if a tensor has no pieces or no shape."""
-        from safetensors import safe_open
+        from raylm.runs.checkpoints.shard import ShardReader
 
         self._shapes = meta.shapes
-        self._pieces: dict[str, list[tuple[int, safe_open, str]]] = {}
+        self._pieces: dict[str, list[tuple[int, ShardReader, str]]] = {}
         for name in sorted(meta.files):
-            file = safe_open(path / name, framework="pt")
-            for key in file.offset_keys():
+            file = ShardReader(path / name)
+            for key in file.lengths:
                 tensor, _, start = key.rpartition("@")
                 self._pieces.setdefault(tensor, []).append((int(start), file, key))
         if self._pieces.keys() != self._shapes.keys():
@@ -177,24 +176,31 @@ class SavedState(Mapping[str, "Tensor"]):
         elements."""
         import torch
 
-        parts = [torch.empty(0)] if count == 0 else []
+        if count == 0:
+            return torch.empty(0)
+        reads = []
         position = start
         end = start + count
         for first, file, key in sorted(self._pieces[name], key=lambda piece: piece[0]):
-            piece = file.get_slice(key)
-            stop = min(end, first + piece.get_shape()[0])
+            stop = min(end, first + file.lengths[key])
             if first <= position < stop:
-                parts.append(piece[position - first : stop - first])
+                reads.append(partial(file.read, key, position - first, stop - position))
                 position = stop
         if position != end:
             raise CheckpointError(
                 str(self._path), f"lacks elements of {name} from {position} on.", "Use another checkpoint."
             )
-        return parts[0] if len(parts) == 1 else torch.cat(parts)
+        if len(reads) == 1:
+            return reads[0]()
+        with ThreadPoolExecutor() as threads:  # in object storage, each piece is a request
+            return torch.cat(list(threads.map(lambda read: read(), reads)))
 
     def shape(self, name: str) -> tuple[int, ...]:
         """Returns the full shape of a tensor."""
         return tuple(self._shapes[name])
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._pieces  # the default would read the tensor
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._pieces)
@@ -203,9 +209,9 @@ class SavedState(Mapping[str, "Tensor"]):
         return len(self._pieces)
 
 
-def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
+def _check_digests(path: AnyPath, meta: CheckpointMeta, names: list[str]) -> None:
     for name in names:
-        if compute_sha256(path / name) != meta.files[name]["sha256"]:
+        if retry(compute_sha256, path / name) != meta.files[name]["sha256"]:
             raise CheckpointError(
                 str(path),
                 f"{name} is damaged: its SHA-256 differs.",
@@ -213,7 +219,7 @@ def _check_digests(path: Path, meta: CheckpointMeta, names: list[str]) -> None:
             )
 
 
-def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
+def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None:
     """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one of each score name."""
     checkpoints = list_checkpoints(root)
     keep = set(checkpoints[-keep_last:])
@@ -227,8 +233,12 @@ def prune_checkpoints(root: Path, *, keep_last: int, keep_best: bool) -> None:
             remove_checkpoint(path)
 
 
-def remove_checkpoint(path: Path) -> None:
-    """Deletes a checkpoint if it exists. Hides the folder first, so that no process reads a half-deleted checkpoint."""
+def remove_checkpoint(path: AnyPath) -> None:
+    """Deletes a checkpoint if it exists. Hides it first, so that no process reads a half-deleted checkpoint."""
+    if isinstance(path, RemotePath):
+        (path / META_FILE).delete()
+        path.delete()
+        return
     hidden = path.with_name(f".{path.name}.deleted")
     shutil.rmtree(hidden, ignore_errors=True)
     with contextlib.suppress(FileNotFoundError):
@@ -278,15 +288,22 @@ def _has_moved(old: object, new: object) -> bool:
     return (old.startswith("/") or new.startswith("/")) and Path(old).name == Path(new).name
 
 
-def _is_complete(path: Path) -> bool:
+def _is_complete(path: AnyPath) -> bool:
     try:
         files = json.loads((path / META_FILE).read_text())["files"]
-        return all((path / name).stat().st_size == entry["bytes"] for name, entry in files.items())
+        if isinstance(path, RemotePath):
+            sizes = path.list_sizes()
+        else:
+            sizes = {name: (path / name).stat().st_size for name in files}
+        return all(sizes[name] == entry["bytes"] for name, entry in files.items())
     except (OSError, ValueError, KeyError, TypeError):
         return False
 
 
-def compute_sha256(path: Path) -> str:
+def compute_sha256(path: AnyPath) -> str:
     """Returns the SHA-256 of a file as a hexadecimal string."""
+    digest = hashlib.sha256()
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        while chunk := file.read(CHUNK_BYTES):
+            digest.update(chunk)
+    return digest.hexdigest()

@@ -1,15 +1,15 @@
-"""Writes checkpoints while training continues.
+"""Writes checkpoints to a folder or to object storage while training continues.
 
-Each rank copies its pieces of the state into host memory, and a thread writes them into a hidden folder. The thread of
-rank 0 waits for the files of all ranks, writes checkpoint.json, and renames the folder. So if a process dies or the
-disk is full, the previous checkpoint remains valid. The name of the hidden folder contains a token of this group of
-workers, so files of a previous group cannot get into the checkpoint.
+Each rank copies its pieces of the state into host memory. A thread streams them to the rank's shard, and then writes a
+receipt. Rank 0 waits for all receipts and writes checkpoint.json, so a checkpoint counts only when it's complete. Each
+group of workers has a token that keeps out the files of a lost group. On disk, the token names a hidden folder that is
+renamed at the end. Object storage can't rename, so there it's part of the file names.
 
-Ray Train's own checkpoints (`CheckpointUploadMode.ASYNC`) are copied once more, have no digests, and count as complete
-even if one worker has not finished writing.
+Ray Train's checkpoint upload would replace only the receipts, and a worker that runs without Ray would still need them.
 """
 
 import contextlib
+import hashlib
 import json
 import os
 import shutil
@@ -17,29 +17,28 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, RaylmError
 from raylm.runs.checkpoints.layout import (
     META_FILE,
     CheckpointMeta,
-    compute_sha256,
     format_checkpoint_name,
     format_state_file_name,
+    list_checkpoint_folders,
     prune_checkpoints,
     remove_checkpoint,
 )
-from raylm.runs.checkpoints.mirror import Mirror
 from raylm.utils.files import write_atomically
+from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, retry
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from raylm.runs.checkpoints.state import Piece
 
-MAX_WAIT_S = 1800.0
-"""Maximum time that rank 0 waits for the files of the other ranks after it has written its own."""
 _POLL_S = 0.05
 
 
@@ -48,7 +47,7 @@ class CheckpointWriter:
 
     def __init__(
         self,
-        root: Path,
+        root: AnyPath,
         *,
         rank: int = 0,
         world_size: int = 1,
@@ -57,8 +56,7 @@ class CheckpointWriter:
         durable: bool = True,
         keep_last: int | None = None,
         keep_best: bool = False,
-        mirror: Mirror | None = None,
-        send: Callable[[Path], None] | None = None,
+        store_history: Callable[[], None] = lambda: None,
         step_file: Path | None = None,
     ) -> None:
         """Deletes the incomplete checkpoints in `root`, on rank 0.
@@ -68,12 +66,11 @@ class CheckpointWriter:
         durable: whether checkpoints must survive this process, and have digests.
         keep_last: number of checkpoints to keep, None for all.
         keep_best: whether the best checkpoint is kept in addition.
-        mirror: gets a copy of each checkpoint.
-        send: moves a file to the node of rank 0, if this rank does not share a folder with it.
+        store_history: called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
         step_file: gets the step of each complete checkpoint.
         """
         self._step_file = step_file
-        self._send = send
+        self._store_history = store_history
         self._durable = durable
         self._root = root
         self._rank = rank
@@ -82,17 +79,17 @@ class CheckpointWriter:
         self._asynchronous = asynchronous
         self._keep_last = keep_last
         self._keep_best = keep_best
-        self._mirror = mirror if rank == 0 else None
         self._thread: threading.Thread | None = None
         self._error: CheckpointError | None = None
+        self.written_bytes = 0
+        """Grows as long as a write makes progress."""
         if rank == 0:
-            for leftover in root.glob(".step-*"):
-                shutil.rmtree(leftover, ignore_errors=True)
+            retry(_delete_leftovers, root)
 
     def save(self, pieces: "Mapping[str, Piece]", meta: CheckpointMeta, *, last: bool = False) -> None:
         """Starts to write a checkpoint. Waits for the previous one first.
 
-        last: True if training has ended, so the pieces do not change and need no copy. Raises CheckpointError.
+        last: True if the pieces won't change before they're written, so they need no copy. Raises CheckpointError.
         """
         self.wait()
         shapes = {name: list(piece.shape) for name, piece in pieces.items()}
@@ -102,7 +99,7 @@ class CheckpointWriter:
         for name, piece in pieces.items():
             group = changing if training_continues and not piece.is_constant else constant
             group[f"{name}@{piece.start}"] = piece.values.detach().flatten()
-        tensors = _copy(changing) | _to_cpu(constant)
+        tensors = _copy(changing) | {key: tensor.cpu() for key, tensor in constant.items()}
         self._thread = threading.Thread(target=self._write, args=(tensors, shapes, meta), daemon=True)
         self._thread.start()
         if not self._asynchronous:
@@ -113,85 +110,126 @@ class CheckpointWriter:
         if self._error is not None:
             raise self._error
 
-    def wait(self) -> None:
-        """Waits until the checkpoint is written. Raises CheckpointError."""
-        if self._thread is not None:
-            self._thread.join()
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Waits until the checkpoint is written, and returns False if the time ran out. Raises CheckpointError."""
+        if self._thread is None:
+            return True
+        self._thread.join(timeout_s)
+        is_done = not self._thread.is_alive()
         self.check()
-
-    def close(self) -> None:
-        """Waits until all checkpoints are written and mirrored. Raises CheckpointError."""
-        self.wait()
-        if self._mirror is not None:
-            self._mirror.close()
+        return is_done
 
     def _write(self, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]], meta: CheckpointMeta) -> None:
         target = self._root / format_checkpoint_name(meta.step)
-        scratch = self._root / f".{target.name}.{self._token}"
+        folder = target if isinstance(target, RemotePath) else self._root / f".{target.name}.{self._token}"
         try:
-            self._write_rank_file(scratch, tensors, shapes)
+            self._write_rank_files(folder, tensors, shapes)
             if self._rank == 0:
-                self._complete(scratch, target, meta)
+                self._complete(folder, target, meta)
                 if self._step_file is not None:
                     write_atomically(self._step_file, str(meta.step))
                 if self._keep_last is not None:
-                    prune_checkpoints(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
-                if self._mirror is not None:
-                    self._mirror.update(target)
+                    retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
         except Exception as error:
-            if self._rank == 0:
-                shutil.rmtree(scratch, ignore_errors=True)
+            if self._rank == 0 and isinstance(folder, Path):
+                shutil.rmtree(folder, ignore_errors=True)
+            remedy = "Free disk space" if isinstance(folder, Path) else "Fix this"
             self._error = CheckpointError(
                 str(target),
-                f"cannot be written: {error}.",
-                "Earlier checkpoints are kept. Free disk space and continue with training.resume=auto.",
+                f"cannot be written: {str(error).rstrip('.')}.",
+                f"Earlier checkpoints are kept. {remedy} and continue with training.resume=auto.",
             )
 
-    def _write_rank_file(self, scratch: Path, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
-        """Writes the file of this rank, then a JSON file that tells rank 0 that it is complete, or which error
-        occurred."""
-        from safetensors.torch import save_file
+    def _name_shard(self, rank: int) -> str:
+        name = format_state_file_name(rank, self._world_size)
+        return f"{self._token}-{name}" if isinstance(self._root, RemotePath) else name
 
-        scratch.mkdir(parents=True, exist_ok=True)
-        name = format_state_file_name(self._rank, self._world_size)
+    def _write_rank_files(self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
+        """Writes this rank's shard, and then its receipt, which describes the shard or says why there is none."""
+        if isinstance(folder, Path):
+            folder.mkdir(parents=True, exist_ok=True)
+        name = self._name_shard(self._rank)
+        receipt = folder / f"{name}.json"
         try:
-            save_file(tensors, scratch / name)
-            entry: dict[str, int | str] = {"bytes": (scratch / name).stat().st_size}
-            if self._durable:
-                _flush(scratch / name)
-                entry["sha256"] = compute_sha256(scratch / name)
-            report: dict[str, Any] = {"files": {name: entry}, "shapes": shapes}
+            entry = retry(self._write_shard, folder / name, tensors)
+            retry(self._store_history)
         except Exception as error:
-            report = {"error": str(error)}
+            with contextlib.suppress(OSError, RaylmError):
+                _write_json(receipt, {"error": str(error)})
             raise
-        finally:
-            write_atomically(scratch / f"{name}.json", json.dumps(report))
-            if self._send:
-                for file in (scratch / name, scratch / f"{name}.json"):
-                    if file.exists():
-                        self._send(file)
+        retry(_write_json, receipt, {"files": {name: entry}, "shapes": shapes})
 
-    def _complete(self, scratch: Path, target: Path, meta: CheckpointMeta) -> None:
-        deadline = time.monotonic() + MAX_WAIT_S
+    def _write_shard(self, path: AnyPath, tensors: "dict[str, Tensor]") -> dict[str, int | str]:
+        """Returns the shard's entry in `CheckpointMeta.files`."""
+        from raylm.runs.checkpoints.shard import serialize_shard
+
+        digest = hashlib.sha256()
+        size = 0
+        flushed = 0
+        with path.open("wb") as file:
+            for chunk in serialize_shard(tensors):
+                file.write(chunk)
+                if self._durable:
+                    digest.update(chunk)
+                size += len(chunk)
+                if size - flushed >= CHUNK_BYTES:
+                    file.flush()
+                    flushed = size
+                self.written_bytes += len(chunk)
+        if not self._durable:
+            return {"bytes": size}
+        if isinstance(path, Path):
+            _flush(path)
+        return {"bytes": size, "sha256": digest.hexdigest()}
+
+    def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
+        """Waits for all shards, however long they take: the watchdog finds stuck ranks (callbacks/heartbeat.py)."""
         for rank in range(self._world_size):
-            path = scratch / f"{format_state_file_name(rank, self._world_size)}.json"
-            while not path.exists():
-                if time.monotonic() > deadline:
-                    raise OSError(f"rank {rank} has not written its file")
-                time.sleep(_POLL_S)
-            report = json.loads(path.read_text())
-            if "error" in report:
-                raise OSError(f"rank {rank}: {report['error']}")
-            path.unlink()
-            meta = replace(meta, files=meta.files | report["files"], shapes=meta.shapes | report["shapes"])
-        (scratch / META_FILE).write_text(json.dumps(asdict(meta), indent=1))
-        _flush(scratch / META_FILE)
-        with contextlib.suppress(OSError):  # some shared file systems cannot flush a folder
-            _flush(scratch)
-        remove_checkpoint(target)
-        scratch.rename(target)
-        with contextlib.suppress(OSError):
-            _flush(self._root)
+            receipt = json.loads(retry(_wait_for_content, folder / f"{self._name_shard(rank)}.json"))
+            if "error" in receipt:
+                raise OSError(f"rank {rank}: {receipt['error']}")
+            meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
+        retry(_write_json, folder / META_FILE, asdict(meta))
+        for path in retry(lambda: list(folder.glob("*.safetensors*"))):
+            if path.name not in meta.files:  # a receipt, or another group's shard
+                retry(delete_path, path)
+        if isinstance(folder, Path):
+            _rename_durably(folder, target.name)
+
+
+def _delete_leftovers(root: AnyPath) -> None:
+    """Deletes the unfinished checkpoints of lost workers."""
+    if isinstance(root, Path):
+        for leftover in root.glob(".step-*"):
+            shutil.rmtree(leftover, ignore_errors=True)
+        return
+    for folder in list_checkpoint_folders(root):
+        if not (folder / META_FILE).is_file():
+            folder.delete()
+
+
+def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:
+    data = json.dumps(content, indent=1).encode()
+    if isinstance(path, Path):
+        write_atomically(path, data)
+    else:
+        path.write_bytes(data)
+
+
+def _wait_for_content(path: AnyPath) -> bytes:
+    while not (path.is_file() and (content := path.read_bytes())):  # on Azure, a file is empty until it's closed
+        time.sleep(_POLL_S)
+    return content
+
+
+def _rename_durably(folder: Path, name: str) -> None:
+    _flush(folder / META_FILE)
+    with contextlib.suppress(OSError):  # some shared file systems cannot flush a folder
+        _flush(folder)
+    remove_checkpoint(folder.with_name(name))
+    folder.rename(folder.with_name(name))
+    with contextlib.suppress(OSError):
+        _flush(folder.parent)
 
 
 def _copy(tensors: "dict[str, Tensor]") -> "dict[str, Tensor]":
@@ -207,19 +245,6 @@ def _copy(tensors: "dict[str, Tensor]") -> "dict[str, Tensor]":
     if pinned:
         torch.cuda.synchronize()
     return copies
-
-
-def _to_cpu(tensors: "dict[str, Tensor]") -> "dict[str, Tensor]":
-    """Moves tensors to the CPU. Copies those that share memory, such as ranges of a flat tensor, because safetensors
-    rejects them."""
-    seen: set[int] = set()
-    separate = {}
-    for key, tensor in tensors.items():
-        memory = tensor.untyped_storage()
-        shared = memory.nbytes() != tensor.nbytes or memory.data_ptr() in seen
-        seen.add(memory.data_ptr())
-        separate[key] = tensor.clone() if shared and tensor.device.type == "cpu" else tensor.cpu()
-    return separate
 
 
 def _flush(path: Path) -> None:

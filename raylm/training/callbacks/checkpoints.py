@@ -8,7 +8,6 @@ import torch
 
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, open_state, read_meta
-from raylm.runs.checkpoints.mirror import Mirror
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
@@ -19,6 +18,7 @@ from raylm.training.job import WorkerData
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
 """Maximum wall time between two checkpoints, if the user has set no interval."""
+_POLL_S = 0.2
 
 
 class Checkpoints(Callback):
@@ -55,15 +55,11 @@ class Checkpoints(Callback):
             rank=strategy.rank,
             world_size=strategy.world_size,
             token=f"{int(strategy.sum_over_ranks(token)):015x}",
-            asynchronous=config.asynchronous,
             keep_last=config.keep_last,
             keep_best=config.keep_best,
-            mirror=Mirror(config.mirror, job.run.checkpoints) if config.mirror else None,
-            send=self._data.send,
+            store_history=self._data.store_history,
             step_file=job.run.saved_step,
         )
-        if run.is_over:  # all steps are done, but the last checkpoint may be missing in the mirror
-            self._writer.close()
 
     def before_step(self, run: Run) -> None:
         """Raises CheckpointError if a write in the background has failed."""
@@ -89,6 +85,7 @@ class Checkpoints(Callback):
             return
         run.show("saving")
         run.heartbeat(f"saves step {run.step}")
+        self._wait(run)
         pieces = run.strategy.collect_pieces()
         if run.scaler and run.strategy.rank == 0:
             pieces |= {name: Piece(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
@@ -105,9 +102,23 @@ class Checkpoints(Callback):
             attempts=run.job.attempts,
             window_start=tuple(self._data.find_window_start(run.step)),
         )
-        self._writer.save(pieces, meta, last=run.is_over)
-        if run.is_over:
-            self._writer.close()
+        waits = run.is_over or not run.config.checkpoint.asynchronous
+        self._writer.save(pieces, meta, last=waits)
+        if waits:
+            self._wait(run)
+
+    def _wait(self, run: Run) -> None:
+        """Waits until all ranks have written their shards. Any rank's bytes are a heartbeat for all of them, so waiting
+        for a slow upload doesn't count as being stuck."""
+        previous_bytes = 0
+        while True:
+            is_writing = not self._writer.wait(_POLL_S)
+            num_writing, written_bytes = run.strategy.sum_numbers([is_writing, self._writer.written_bytes]).tolist()
+            if not num_writing:
+                return
+            if written_bytes > previous_bytes:
+                run.heartbeat(f"saves step {run.step}")
+            previous_bytes = written_bytes
 
     def close(self, run: Run) -> None:
         """Waits for an unfinished checkpoint, also if the run has failed."""

@@ -7,9 +7,8 @@ no communication. The cost: of several checkpoints between two reports, Ray Trai
 
 import math
 from collections.abc import Mapping
-from pathlib import Path
 
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, parse_checkpoint_step
+from raylm.runs.checkpoints.layout import format_checkpoint_name
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.job import Report
@@ -25,11 +24,11 @@ class Reports(Callback):
         self._report = report
         self._next_step = 0
         self._metrics: dict[str, float] = {}
-        self._checkpoint: Path | None = None
+        self._saved_step: int | None = None
 
     def start(self, run: Run) -> None:
         """Excludes the checkpoint that the workers start from, which is not new."""
-        self._checkpoint = run.job.start_from
+        self._saved_step = run.job.run.read_saved_step()
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Collects the metrics of the step, and reports if it is the announced one."""
@@ -45,15 +44,14 @@ class Reports(Callback):
         if run.strategy.rank:
             self._report({}, None)
             return
-        checkpoint = find_newest_checkpoint(run.job.run.checkpoints)
-        if checkpoint is None or checkpoint == self._checkpoint:
+        step = run.job.run.read_saved_step()
+        if step is None or step == self._saved_step:
             self._report(_select_numbers({**self._metrics, "step": run.step}), None)
             return
-        self._checkpoint = checkpoint
-        step = parse_checkpoint_step(checkpoint)
+        self._saved_step = step
         lines = [line for line in read_metrics(run.job.run.path) if line["step"] == step]
         metrics = {name: value for line in lines for name, value in line.items() if name != "time"}
-        self._report(_select_numbers({**metrics, "step": step}), checkpoint)
+        self._report(_select_numbers({**metrics, "step": step}), run.job.run.checkpoints / format_checkpoint_name(step))
 
 
 def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:

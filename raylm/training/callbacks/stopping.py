@@ -28,6 +28,9 @@ class EarlyStopping(Callback):
             score = run.config.checkpoint.compute_score(line)
             if score is not None and first_step <= line["step"] <= run.step:
                 self.record(score)
+        patience = run.config.training.early_stopping_patience
+        if patience is not None and not run.is_over and run.strategy.broadcast(self._num_since_best >= patience):
+            run.stopped = NO_IMPROVEMENT  # it had already stopped at this checkpoint
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Compares the evaluation after this step, if there is one, with the best so far."""

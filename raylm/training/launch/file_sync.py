@@ -1,25 +1,21 @@
 """Runs without a shared folder (`run.storage_path=s3://…`): sends files between the nodes of a run through Ray.
 
-Each node has a run directory of its own, at the same path. One worker per node sends its small files (metrics, events,
-heartbeats) to the driver every second, where progress display, trackers and report read them as usual, and fetches the
-user's requests to stop. Ranks send their pieces of a checkpoint to the node of rank 0, which copies the complete
-checkpoint to the object storage (runs/checkpoints/mirror.py). So no other code has to know where a file is needed. The
-cost: the node of rank 0 needs space for one full checkpoint, and its network carries it. If each rank uploaded its own
-pieces, completing, deleting and verifying checkpoints would need a second implementation.
+Each node has its own working copy of the run, at the same path. One worker per node sends its small files (metrics,
+events, heartbeats) to the driver every second, and fetches the user's requests to stop. The driver shows them as usual,
+and uploads them (runs/storage.py). Checkpoints don't pass through here.
 """
 
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.utils.cluster import start_actor
+from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import upload_history
+from raylm.utils.cluster import get_results, start_actor
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -27,8 +23,6 @@ if TYPE_CHECKING:
 
 _INTERVAL_S = 1.0
 _REQUESTS = (PAUSE_FILE, STOP_FILE)
-_FILES_OF_DRIVER = (ATTEMPTS_FILE, CONFIG_FILE, *_REQUESTS)
-_CHUNK_BYTES = 64 * 2**20
 
 
 class FileChange(NamedTuple):
@@ -50,8 +44,9 @@ class FileState(NamedTuple):
 class Receiver:
     """An actor that writes files of other nodes into the run directory of its own node."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, run: RunDir) -> None:
+        self._run = run
+        self._path = run.path
 
     def write(self, changes: list[FileChange]) -> dict[str, bytes]:
         """Applies the changes. Returns the user's requests to pause or stop, by file name."""
@@ -70,32 +65,46 @@ class Receiver:
         file = self._path / name
         return file.read_bytes() if file.is_file() else b""
 
+    def upload(self) -> None:
+        """Uploads the run's history to object storage."""
+        upload_history(self._run)
+
 
 def start_receiver(run: RunDir) -> "ActorHandle":
     """Starts a Receiver on this node."""
     import ray
 
-    return start_actor(ray.get_runtime_context().get_node_id(), Receiver, run.path)
+    return start_actor(ray.get_runtime_context().get_node_id(), Receiver, run)
 
 
 @contextmanager
-def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[None]:
-    """Keeps the small files of this node's run directory on the driver up to date until the block ends."""
+def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[Callable[[], None]]:
+    """Sends changes to this node's small files to the driver until the block ends. Yields a function that returns once
+    they are in object storage."""
     import ray
 
     run.path.mkdir(parents=True, exist_ok=True)
-    for name in (METRICS_FILE, EVENTS_FILE):
-        (run.path / name).write_bytes(ray.get(driver.read.remote(name)))
-    sent = {name: _read_state(run.path / name) for name in (METRICS_FILE, EVENTS_FILE)}
+    for name in (METRICS_FILE, EVENTS_FILE, run.completions.name, run.saved_step.name, *_REQUESTS):
+        if content := ray.get(driver.read.remote(name)):
+            write_atomically(run.path / name, content)
+        else:
+            (run.path / name).unlink(missing_ok=True)
+    sent = read_states(run.path)  # files that an earlier attempt left on this node are never sent
     stop = threading.Event()
+    lock = threading.Lock()
 
     def exchange() -> None:
-        requests = ray.get(driver.write.remote(list(list_changes(run.path, sent))))
+        with lock:
+            requests = ray.get(driver.write.remote(list(list_changes(run.path, sent))))
         for name in _REQUESTS:
             if name in requests:
                 write_atomically(run.path / name, requests[name])
             else:
                 (run.path / name).unlink(missing_ok=True)
+
+    def store() -> None:
+        exchange()
+        get_results([driver.upload.remote()])
 
     def repeat() -> None:
         while not stop.wait(_INTERVAL_S):
@@ -104,7 +113,7 @@ def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[None]:
     thread = threading.Thread(target=repeat, name="raylm-file-sync", daemon=True)
     thread.start()
     try:
-        yield
+        yield store
     except BaseException:
         with suppress(Exception):  # the first error is the important one
             exchange()
@@ -115,39 +124,26 @@ def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[None]:
     exchange()
 
 
-def _read_state(path: Path) -> FileState:
-    status = path.stat()
-    return FileState(status.st_ino, status.st_size, status.st_mtime_ns)
+def read_states(root: Path) -> dict[str, FileState]:
+    """Returns the version of each file that a worker may write."""
+    states = {}
+    for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
+        if path.is_file() and not path.name.startswith(".") and path.name not in _REQUESTS:
+            status = path.stat()
+            states[str(path.relative_to(root))] = FileState(status.st_ino, status.st_size, status.st_mtime_ns)
+    return states
 
 
 def list_changes(root: Path, sent: dict[str, FileState]) -> Iterator[FileChange]:
     """Yields the files that have changed since the last call, as `Receiver.write` needs them. Updates `sent`."""
-    for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
-        if not path.is_file() or path.name.startswith(".") or path.name in _FILES_OF_DRIVER:
-            continue
-        name = str(path.relative_to(root))
-        current = _read_state(path)
+    for name, current in read_states(root).items():
         previous = sent.get(name)
         if current == previous:
             continue
         appends = previous is not None and current.inode == previous.inode and current.size > previous.size
         offset = previous.size if previous and appends else 0
-        with path.open("rb") as file:
+        with (root / name).open("rb") as file:
             file.seek(offset)
             data = file.read()
         sent[name] = current._replace(size=offset + len(data))
         yield FileChange(name, appends, data)
-
-
-def send_files_to(receiver: "ActorHandle", run: RunDir) -> Callable[[Path], None]:
-    """Returns a function that moves a file, which is not empty, to the run directory of another node."""
-    import ray
-
-    def send(path: Path) -> None:
-        name = str(path.relative_to(run.path))
-        with path.open("rb") as file:
-            for number, chunk in enumerate(iter(partial(file.read, _CHUNK_BYTES), b"")):
-                ray.get(receiver.write.remote([FileChange(name, number > 0, chunk)]))
-        path.unlink()
-
-    return send

@@ -5,6 +5,7 @@ import math
 import os
 import socket
 import time
+import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import metadata
@@ -15,8 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
 from raylm.data.sources.readers import READERS
 from raylm.errors import ClusterError, RaylmError, first_line
-from raylm.runs.checkpoints.mirror import check_writable
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.training.code_fingerprints import list_code_files
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
@@ -33,6 +33,7 @@ from raylm.utils.placement import (
     sum_resource,
 )
 from raylm.utils.ray_internals import read_free_resources
+from raylm.utils.remote_path import RemotePath
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +110,7 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
 
 def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
-    mirror = config.checkpoint.mirror or ""
+    uri = resolve_storage_uri(config)
     sources = (*config.data.train, *config.data.eval)
     urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
     variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
@@ -120,8 +121,10 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
 
     def describe_storage_problem() -> str:
         try:
-            if get_scheme(mirror):
-                check_writable(mirror)
+            if uri:
+                probe = RemotePath.from_url(uri) / f".raylm-{uuid.uuid4().hex}"
+                probe.write_bytes(b"")
+                probe.delete()
             for url in urls:
                 expand_path(url, tuple(READERS), "data.train")
         except RaylmError as error:
@@ -139,7 +142,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     if mismatches:
         problem = f"the driver has {join_names(sorted(driver_versions))}."
         raise ClusterError("; ".join(mismatches), problem, "Use the same versions.")
-    if not get_scheme(mirror) and not urls:
+    if not uri and not urls:
         return
     for node, problem in call_on_nodes(hosts, describe_storage_problem).items():
         if problem:

@@ -8,11 +8,10 @@ whose metadata have the location of the checkpoint. Pointers are never deleted, 
 
 from pathlib import Path
 
-from raylm.runs.run_dir import RunDir
-from raylm.utils.filesystem import format_path, join_url
+from raylm.utils.remote_path import AnyPath
 
 
-def report_to_ray_train(run: RunDir, metrics: dict[str, float], checkpoint: Path | None) -> None:
+def report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:
     """Reports from a worker. The location of a checkpoint is `checkpoint` in its metadata and in the metrics, because
     without a shared folder the pointer exists only on the node of rank 0."""
     from ray import train
@@ -21,8 +20,6 @@ def report_to_ray_train(run: RunDir, metrics: dict[str, float], checkpoint: Path
         train.report(metrics)
         return
     location = str(checkpoint)
-    if run.uri:
-        location = format_path(join_url(join_url(run.uri, run.checkpoints.name), checkpoint.name))
     folder = Path(train.get_context().get_storage().experiment_fs_path, checkpoint.name)
     folder.mkdir(parents=True, exist_ok=True)
     pointer = train.Checkpoint.from_directory(folder)

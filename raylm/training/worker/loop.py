@@ -112,7 +112,7 @@ def _describe_remedy(run: Run) -> str:
     if run.job.start_from is None:
         return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
-    if run.job.start_from.parent != run.job.run.checkpoints or run.config.checkpoint.mirror:
+    if run.job.start_from.parent != run.job.run.checkpoints:
         return f"{problem} start in a new run.dir, with an older checkpoint in training.resume or without one."
     return (
         f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "

@@ -31,7 +31,7 @@ def log_overview(
         "workers": ", ".join(f"{count} on {name}" for name, count in Counter(device_names).items()),
         "precision": precision,
         "steps": _describe_steps(job.num_steps, start_step),
-        "run directory": format_path(job.run.uri or str(job.run.path)),
+        "run directory": format_path(str(job.run.store)),
     }
     lines = align_columns([[f"  {name}", value] for name, value in facts.items()])
     logger.info("the workers have started:\n%s", "\n".join(lines))

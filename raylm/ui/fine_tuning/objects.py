@@ -144,7 +144,7 @@ def list_job_checkpoints(job: FineTuneJob) -> list[FineTuningJobCheckpoint]:
     """Returns the complete checkpoints that the run still has, newest first."""
     lines = read_metrics(job.run.path)
     checkpoints = []
-    for path in reversed(list_checkpoints(job.run.checkpoints)):
+    for path in reversed(list_checkpoints(job.run.path / job.run.checkpoints.name)):
         step = parse_checkpoint_step(path)
         losses = {name: loss for line in lines if line["step"] == step for name, loss in _select_losses(line).items()}
         with suppress(FileNotFoundError):  # the run deletes old checkpoints

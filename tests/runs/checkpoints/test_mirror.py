@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 from moto.server import ThreadedMotoServer
+from raylm.runs.checkpoints.mirror import Mirror, fetch_checkpoint, find_newest_in_mirror
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
@@ -17,7 +18,6 @@ from raylm.runs.checkpoints.layout import (
     format_state_file_name,
     list_checkpoints,
 )
-from raylm.runs.checkpoints.mirror import Mirror, fetch_checkpoint, find_newest_in_mirror
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import RunDir, open_run_dir

@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
+from raylm.runs.checkpoints.mirror import copy_results
 from safetensors.torch import load_file, save_file
 
 import raylm
@@ -18,7 +19,6 @@ from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ModelError, TrainingError
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import find_checkpoint
-from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.fingerprint import compute_settings_fingerprint

@@ -3,9 +3,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from raylm.runs.checkpoints.mirror import Mirror
 
 from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, open_state, read_meta
-from raylm.runs.checkpoints.mirror import Mirror
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter, MetricsWriter, read_events, read_metrics

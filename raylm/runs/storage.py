@@ -1,0 +1,145 @@
+"""Keeps a run in object storage complete (`run.storage_path=s3://…`).
+
+Checkpoints are written and read there directly. The run's history (metrics, events, attempts and its other small files)
+grows line by line, which object storage doesn't allow, so the driver has a working copy in a local folder. Each attempt
+starts by replacing that copy with the stored files. Changes are uploaded before every checkpoint counts, once a minute,
+and at the end. For a run in a folder, there's nothing to copy.
+"""
+
+import json
+import logging
+import math
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from raylm.errors import RunDirError
+from raylm.models.folder import get_user_cache
+from raylm.runs.metrics import EVENTS_FILE
+from raylm.runs.run_dir import HISTORY_NAMES, MARKER, MODEL_CONFIGS, RunDir, clear_working_copy, delete_model
+from raylm.utils.files import write_atomically
+from raylm.utils.locks import lock_file, work_folder
+from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, parse_path, retry
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S = 60.0
+_VERSIONS_FILE = ".raylm-stored"
+"""Records which version of each local file is in storage."""
+
+
+@contextmanager
+def open_existing_run(location: str | Path) -> Iterator[RunDir]:
+    """Yields the run in a folder or at a URI, without locking it. A URI gets a temporary working copy."""
+    store = parse_path(location)
+    if isinstance(store, Path):
+        yield RunDir(store)
+        return
+    with work_folder(get_user_cache("runs") / "copy") as folder:
+        run = RunDir(folder / store.name, uri=store.url)
+        run.path.mkdir()
+        restore_history(run)
+        yield run
+
+
+def restore_history(run: RunDir) -> None:
+    """Replaces the working copy with the stored history. Raises StorageError."""
+    store = run.store
+    if not isinstance(store, RemotePath):
+        return
+    clear_working_copy(run)
+    for name in store.list_sizes():
+        parts = name.split("/")
+        if parts[0] in HISTORY_NAMES and ".." not in parts:
+            (run.path / name).parent.mkdir(parents=True, exist_ok=True)
+            (run.path / name).write_bytes((store / name).read_bytes())
+    write_atomically(run.path / _VERSIONS_FILE, json.dumps(_list_versions(run)))
+
+
+@contextmanager
+def keep_history_stored(run: RunDir) -> Iterator[None]:
+    """Takes over the stored run, and uploads its history until the block ends, even with an error."""
+    if not run.uri:
+        yield
+        return
+    (run.store / MARKER).write_bytes(run.token.encode())
+    retry(upload_history, run)
+    ended = threading.Event()
+
+    def try_upload() -> None:
+        try:
+            upload_history(run)
+        except RunDirError as error:
+            logger.warning("The latest metrics and events aren't stored: %s", error)
+
+    def repeat() -> None:
+        while not ended.wait(_INTERVAL_S):
+            try_upload()
+
+    thread = threading.Thread(target=repeat, name="raylm-history", daemon=True)
+    thread.start()
+    try:
+        yield
+    except BaseException:
+        try_upload()
+        raise
+    finally:
+        ended.set()
+        thread.join()
+    retry(upload_history, run)
+
+
+def upload_history(run: RunDir) -> None:
+    """Uploads what has changed in the driver's working copy. Any process on the driver's node may call it.
+
+    Raises StorageError, or RunDirError if the run was started again elsewhere: a file lock can't prevent that.
+    """
+    if not run.uri:
+        return
+    store = run.store
+    with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
+        if not (store / MARKER).is_file() or (store / MARKER).read_text() != run.token:
+            raise RunDirError(str(store), "was deleted or taken over by a newer job.", "Give each job its own run.dir.")
+        stored = json.loads((run.path / _VERSIONS_FILE).read_text())
+        current = _list_versions(run)
+        for name in stored.keys() - current.keys():
+            delete_path(store / name)
+        for name in sorted(current, key=lambda name: name == EVENTS_FILE):  # last, since it says that the run is done
+            if current[name] != stored.get(name):
+                with suppress(FileNotFoundError):  # it was just deleted
+                    (store / name).write_bytes((run.path / name).read_bytes())
+        write_atomically(run.path / _VERSIONS_FILE, json.dumps(current))
+
+
+def store_model(run: RunDir, folder: Path) -> AnyPath:
+    """Moves an exported model or adapter to the run's storage, and returns where it is. Its configuration goes last,
+    so a partial upload can't be loaded."""
+    target = run.store / folder.name
+    if run.uri:
+        retry(delete_model, target)
+        if retry((target / "README.md").is_file):  # the user has written it
+            delete_path(folder / "README.md")
+        files = [path for path in folder.rglob("*") if path.is_file()]
+        for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
+            retry(_upload_file, file, target / file.relative_to(folder).as_posix())
+        delete_path(folder)
+    return target
+
+
+def _upload_file(source: Path, target: AnyPath) -> None:
+    with source.open("rb") as file, target.open("wb") as copy:
+        while chunk := file.read(CHUNK_BYTES):
+            copy.write(chunk)
+            copy.flush()
+
+
+def _list_versions(run: RunDir) -> dict[str, str]:
+    versions = {}
+    for name in HISTORY_NAMES:
+        for path in (run.path / name, *(run.path / name).rglob("[!.]*")):
+            if path.is_file() and not path.is_symlink():
+                with suppress(FileNotFoundError):
+                    status = path.stat()
+                    versions[path.relative_to(run.path).as_posix()] = f"{status.st_size}:{status.st_mtime_ns}"
+    return versions

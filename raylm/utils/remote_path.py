@@ -1,0 +1,187 @@
+"""A path in object storage with the methods of `pathlib.Path` that runs use, so the same code handles both.
+
+A missing file raises FileNotFoundError, as it does on disk. Any other failure raises StorageError, which is not an
+OSError, so an outage is never mistaken for a missing or incomplete file.
+"""
+
+import fnmatch
+import logging
+import posixpath
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar
+
+from raylm.errors import DataError, StorageError
+from raylm.utils.filesystem import (
+    ARROW_SCHEMES,
+    describe_io_error,
+    format_path,
+    get_basename,
+    get_object_key,
+    get_scheme,
+    join_url,
+    resolve_filesystem,
+    with_key,
+)
+
+if TYPE_CHECKING:
+    from pyarrow.fs import FileInfo, FileSystem
+
+logger = logging.getLogger(__name__)
+
+RETRY_DELAYS_S = (1, 2, 4, 8, 15, 30, 60, 60, 60, 60)
+CHUNK_BYTES = 64 * 2**20
+"""How much is transferred at a time. Writers flush after each chunk, or Arrow would queue a whole file in memory."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class RemotePath:
+    """A file or folder in object storage. `str` leaves out the URL's options."""
+
+    url: str = field(repr=False)
+    _filesystem: "FileSystem" = field(compare=False, repr=False)
+    _path: str
+
+    @classmethod
+    def from_url(cls, url: str) -> "RemotePath":
+        """Returns the path for a URL. Paths that are derived from it share its connections."""
+        if get_scheme(url) not in ARROW_SCHEMES:
+            raise StorageError(format_path(url), "can't hold a run.", f"Use a folder, or {', '.join(ARROW_SCHEMES)}.")
+        try:
+            return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
+        except DataError as error:
+            raise StorageError(error.where, error.problem, error.remedy) from None
+
+    def __reduce__(self) -> tuple[Callable[[str], "RemotePath"], tuple[str]]:
+        return RemotePath.from_url, (self.url,)  # each node connects with its own endpoint and credentials
+
+    def __str__(self) -> str:
+        return format_path(self.url)
+
+    def __truediv__(self, name: str) -> "RemotePath":
+        return RemotePath(join_url(self.url, name), self._filesystem, f"{self._path}/{name}")
+
+    @property
+    def name(self) -> str:
+        """The last part of the path."""
+        return get_basename(self.url)
+
+    @property
+    def parent(self) -> "RemotePath":
+        """The folder that contains this path."""
+        url = with_key(self.url, posixpath.dirname(get_object_key(self.url)))
+        return RemotePath(url, self._filesystem, posixpath.dirname(self._path))
+
+    def is_file(self) -> bool:
+        """Returns whether there's a file at this path."""
+        with self._explain_errors("read"):
+            return bool(self._filesystem.get_file_info(self._path).is_file)
+
+    def is_dir(self) -> bool:
+        """Returns whether there's a folder at this path."""
+        with self._explain_errors("read"):
+            return bool(self._filesystem.get_file_info(self._path).type.name == "Directory")
+
+    def is_symlink(self) -> bool:
+        """Returns False: object storage has no links."""
+        return False
+
+    def glob(self, pattern: str) -> "list[RemotePath]":
+        """Returns the entries of this folder whose names match a pattern."""
+        return [self / info.base_name for info in self._list() if fnmatch.fnmatchcase(info.base_name, pattern)]
+
+    def list_sizes(self) -> dict[str, int]:
+        """Returns the size in bytes of every file below this folder, by relative path."""
+        files = [info for info in self._list(recursive=True) if info.is_file]
+        return {posixpath.relpath(info.path, self._path): info.size for info in files}
+
+    @contextmanager
+    def open(self, mode: Literal["rb", "wb"]) -> Iterator[BinaryIO]:
+        """Opens the file. New content becomes visible when the block ends."""
+        if mode == "rb":
+            with self._explain_errors("read"), self._filesystem.open_input_file(self._path) as file:
+                yield file
+        else:
+            with self._explain_errors("written"), self._filesystem.open_output_stream(self._path, None) as file:
+                yield file
+
+    def read_bytes(self, start: int = 0, count: int | None = None) -> bytes:
+        """Returns the file's content, or `count` bytes from `start` on."""
+        with self.open("rb") as file:
+            file.seek(start)
+            return file.read() if count is None else file.read(count)
+
+    def read_text(self) -> str:
+        """Returns the file's content as text."""
+        return self.read_bytes().decode()
+
+    def write_bytes(self, data: bytes) -> None:
+        """Replaces the file's content."""
+        with self.open("wb") as file:
+            file.write(data)
+
+    def delete(self) -> None:
+        """Deletes the file or folder, if it exists."""
+        remove = self._filesystem.delete_file if self.is_file() else self._filesystem.delete_dir
+        with self._explain_errors("deleted"), suppress(FileNotFoundError):
+            remove(self._path)
+
+    def _list(self, *, recursive: bool = False) -> "list[FileInfo]":
+        from pyarrow.fs import FileSelector
+
+        selector = FileSelector(self._path, allow_not_found=True, recursive=recursive)
+        with self._explain_errors("read"):
+            return list(self._filesystem.get_file_info(selector))
+
+    @contextmanager
+    def _explain_errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if action == "read" and isinstance(error, FileNotFoundError):
+                raise
+            problem = f"cannot be {action}: {describe_io_error(error)}."
+            raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from None
+
+
+AnyPath = Path | RemotePath
+PathT = TypeVar("PathT", bound=AnyPath)
+
+
+def parse_path(location: str | Path) -> AnyPath:
+    """Returns a URL as a RemotePath, and anything else as an absolute local path."""
+    if get_scheme(str(location)):
+        return RemotePath.from_url(str(location))
+    return Path(location).expanduser().resolve()
+
+
+def to_location(path: AnyPath) -> str:
+    """Returns a string for `parse_path`. Unlike `str`, it keeps a URL's options."""
+    return path.url if isinstance(path, RemotePath) else str(path)
+
+
+def delete_path(path: AnyPath) -> None:
+    """Deletes a file, a link or a folder, if it exists."""
+    if isinstance(path, RemotePath):
+        path.delete()
+    elif path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def retry(operation: Callable[..., T], *arguments: object) -> T:
+    """Calls a function that's safe to repeat, and retries for about five minutes if object storage fails."""
+    for delay_s in RETRY_DELAYS_S:
+        try:
+            return operation(*arguments)
+        except StorageError as error:
+            logger.warning("%s %s Retrying in %g s.", error.where, error.problem, delay_s)
+            time.sleep(delay_s)
+    return operation(*arguments)
