@@ -203,9 +203,12 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
     """Starts a run of about one epoch over copies of a piece, as `raylm.train` does, but without workers."""
     import ray
 
+    from raylm.runs.run_dir import open_run_dir
+    from raylm.training.datasets import prepare_data
     from raylm.training.feeder import run_feeder
+    from raylm.training.job import Resources
     from raylm.training.resolve import resolve
-    from raylm.training.start import start_run
+    from raylm.training.start import begin_attempt, check_resume
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=piece.file.parent)))
@@ -219,10 +222,12 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
             "data": {"train": str(folder / "rows"), "max_seq_len": piece.max_seq_len, "cache": str(piece.cache)},
             "training": {"max_steps": max_steps, "global_batch_size": GLOBAL_BATCH_SIZE},
         }
-        started = stack.enter_context(start_run(resolve(load_config(TrainConfig, sections, settings))))
-        prepared = started.data.prepared
-        order = started.data.order
-        fetch = stack.enter_context(run_feeder(started.job, prepared)) if order.needs_feeder else None
+        resolved = resolve(load_config(TrainConfig, sections, settings))
+        run = stack.enter_context(open_run_dir(resolved.config))
+        prepared = prepare_data(resolved, run.start, folder)
+        job = begin_attempt(resolved, run, check_resume(resolved, run), prepared, Resources())
+        order = prepared.order
+        fetch = stack.enter_context(run_feeder(job, prepared)) if order.needs_feeder else None
         first_window = ray.put((prepared.table, order))
         if fetch:
             fetch(0, 1)  # in a real run, the feeder starts while the workers load the model
@@ -233,9 +238,9 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
 
         def count_windows() -> int:
             by_driver = order.num_windows if prepared.is_fully_read else 1
-            return by_driver + len(list(started.job.run.windows.glob("*.json")))
+            return by_driver + len(list(job.run.windows.glob("*.json")))
 
-        yield OpenRun(started.job.config, make_step_reader, count_windows)
+        yield OpenRun(job.config, make_step_reader, count_windows)
 
 
 def read_batches(run: OpenRun) -> ReadingSpeed:

@@ -64,10 +64,10 @@ def run_raylm(folder: Path, steps: int) -> Found:
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.training.callbacks import Callback
-    from raylm.training.callbacks.load import pickle_callbacks
-    from raylm.training.job import WorkerData, WorkerJob
-    from raylm.training.worker.main import run_worker
+    from raylm.training.job import WorkerJob
+    from raylm.training.worker.main import train_worker
     from raylm.utils.device import keep_freed_memory
+    from tests.given_data import GivenData
 
     seconds = []
 
@@ -105,10 +105,10 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "schedule": {"name": "constant"},
         "export": {"enabled": False},
     }
-    config = load_config(TrainConfig, settings)
+    config = load_config(TrainConfig, settings, {"training.callbacks": [Clock()]})
     maker = RolloutCollector(config, run.rollouts, None, None, ())
-    job = WorkerJob(config, run, steps, (steps,), {}, None, callbacks=pickle_callbacks([Clock()]))
-    run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
+    job = WorkerJob(config, run, steps, (steps,), {}, None)
+    train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {"seconds": seconds, **{name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}}
 

@@ -103,8 +103,9 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     from raylm.rollouts.collector import RolloutCollector
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
-    from raylm.training.job import WorkerData, WorkerJob
-    from raylm.training.worker.main import run_worker
+    from raylm.training.job import WorkerJob
+    from raylm.training.worker.main import train_worker
+    from tests.given_data import GivenData
 
     run = RunDir(folder / f"raylm-{objective}")
     run.path.mkdir()
@@ -129,7 +130,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     config = load_config(TrainConfig, settings)
     maker = RolloutCollector(config, run.rollouts, None, None, ())
     job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), {}, None)
-    run_worker(job, WorkerData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
+    train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}
 

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
     from raylm.training.replay import Replay
-    from raylm.training.run import TrainResult
+    from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
     from raylm.ui.server.run import UiEndpoint
     from raylm.weights.gguf_export import GgufResult
@@ -209,7 +209,7 @@ _CLASSES = {
     "raylm.training.export": ["ExportResult"],
     "raylm.training.planning.plan": ["Plan"],
     "raylm.training.replay": ["Replay"],
-    "raylm.training.run": ["TrainResult"],
+    "raylm.training.result": ["TrainResult"],
     "raylm.tuning.results": ["SweepResult"],
     "raylm.ui.server.run": ["UiEndpoint"],
     "raylm.weights.gguf_export": ["GgufResult"],

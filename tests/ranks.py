@@ -119,9 +119,10 @@ def train_rank(
     is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
-    from raylm.training.job import WorkerData, WorkerJob
+    from raylm.training.job import WorkerJob
     from raylm.training.launch.export_task import export_trained_model
-    from raylm.training.worker.main import run_worker
+    from raylm.training.worker.main import train_worker
+    from tests.given_data import GivenData
 
     plan = make_plan(config, rows)
     micro = config.training.micro_batch_size
@@ -131,12 +132,12 @@ def train_rank(
     evaluation = None
     if config.data.eval:
         evaluation = lambda: list(rows.stream(plan, micro, rank=rank, world=world_size))[: 3 - rank]  # noqa: E731
-    data = WorkerData(
+    data = GivenData(
         lambda: rows.stream(plan, micro, start=start, rank=rank, world=world_size),
         evaluation,
         lambda known: rows.missing(known, rank=rank, world=world_size),
     )
-    result = run_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
+    result = train_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
     if rank == 0:
         export_trained_model(job, result)
     return list(read_metrics(run.path))

@@ -150,7 +150,7 @@ def _replay(options: Namespace) -> int:
     with set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
 
-        result = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, may_use_driver=True)
+        result = replay(Path(options.run_dir).expanduser(), options.step, options.overrides, owns_process=True)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
     else:

@@ -80,11 +80,13 @@ def _exit_cleanly() -> Iterator[None]:
 
 
 def _train(options: Namespace) -> None:
-    config = load_config(TrainConfig, options.config, options.overrides)
+    from raylm.data.sources.objects import load_with_objects
+
+    loaded = load_with_objects(TrainConfig, options.config, options.overrides)
     with _exit_cleanly(), set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.run import run_training
 
-        result = run_training(config, may_use_driver=True)
+        result = run_training(loaded, owns_process=True)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return

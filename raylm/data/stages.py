@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
-from raylm.utils.cluster import uses_local_ray
+from raylm.utils.cluster import require_ray, uses_local_ray
 
 if TYPE_CHECKING:
     from ray.data import Dataset
@@ -28,6 +28,7 @@ def from_values(values: Sequence[object], *, block_bytes: int = 1) -> "Dataset":
 
     block_bytes: how much a task collects before passing it on. By default, each result gets its own task too.
     """
+    require_ray()
     import ray.data
 
     dataset = ray.data.from_items([_pack(value) for value in values], override_num_blocks=len(values))

@@ -20,6 +20,8 @@ from raylm.utils.files import write_atomically
 if TYPE_CHECKING:
     import pandas as pd
 
+STARTING = "starting"
+"""The first phase of each attempt."""
 METRICS_FILE = "metrics.jsonl"
 EVENTS_FILE = "events.jsonl"
 EXPORT_PERCENT = "export_percent"
@@ -123,10 +125,14 @@ class EventsWriter:
         """Appends a line for a phase that begins now."""
         self.write_message(phase=phase, **details)
 
+    def write_start(self, start_time: float) -> None:
+        """Appends an attempt's first phase, which began before the run directory was opened. start_time: Unix time."""
+        self.write(STARTING, time=round(start_time, 3))
+
     def write_message(self, **details: JsonValue) -> None:
         """Appends a line that does not change the phase, such as one with the key `warning`."""
         with self._path.open("a") as file:
-            file.write(json.dumps({**details, "time": round(time.time(), 3)}) + "\n")
+            file.write(json.dumps({"time": round(time.time(), 3), **details}) + "\n")
 
 
 class JsonlTail:

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, JsonlTail
+from raylm.runs.metrics import EVENTS_FILE, EXPORT_PERCENT, METRICS_FILE, STARTING, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.display import draw_in_notebook, is_notebook
@@ -115,7 +115,7 @@ class _RunProgress:
         self._worker_log = WorkerLog()
         self._started = time.monotonic()
         self._ended: float | None = None
-        self._phase = "starting"
+        self._phase = STARTING
         self._export_percent = 0
         self._num_steps = 0
         self._model = ""

@@ -109,6 +109,11 @@ class RunDir:
         with the same path."""
         return self.ranks / f"attempt-{self.token}"
 
+    @property
+    def scratch(self) -> Path:
+        """Folder for copies of rows that aren't cached. It exists only while the run is training."""
+        return self.path / "copied-rows"
+
     datasets = _Path(COPIES_FOLDER)
     """Folder with the copies of datasets that were Python objects (training/copies.py)."""
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
     from raylm.training.replay import Replay
-    from raylm.training.run import TrainResult
+    from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
 
 
@@ -43,7 +43,7 @@ def train(
         config: A YAML file, a mapping or a `TrainConfig`.
         overrides: Settings that replace those of `config`, by dotted key: a mapping, or `["key=value"]` as on the
             command line.
-        callbacks: Objects that run your code around training steps (docs/training.md). Each worker gets a copy.
+        callbacks: Callbacks to add to `training.callbacks` (docs/training.md). Each worker gets a copy.
 
     Returns:
         The paths of the run and its model, and its metrics.
@@ -63,11 +63,12 @@ def train(
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.objects import load_with_objects
+    from raylm.training.callbacks.load import add_callbacks
 
-    loaded = load_with_objects(TrainConfig, config, overrides)
-    from raylm.training.copies import run_with_objects
+    loaded = add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks)
+    from raylm.training.run import run_training
 
-    return run_with_objects(loaded, callbacks)
+    return run_training(loaded)
 
 
 @shows_log
@@ -105,7 +106,7 @@ def plan(
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, config, overrides)
-    from raylm.training.checks import check_planned_run
+    from raylm.training.checks.run import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
     data = loaded.config.data

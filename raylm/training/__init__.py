@@ -1,13 +1,9 @@
 """Training on Ray Train: SFT, preference optimization, distillation and online RL.
 
-The files at the top run in the driver, except step.py and the export. `raylm.train` calls run.py, which uses them in
-this order:
+Start with `run_training` in run.py, which shows a whole run. From there, a batch passes through:
 
-1. resolve.py and checks.py resolve the configuration and check it, before Ray starts.
-2. start.py locks the run directory, finds the checkpoint (resume.py) and tokenizes the data (datasets.py).
-3. launch/ starts the workers, and gives each a WorkerJob (job.py).
-4. In a worker, worker/loop.py takes the steps (step.py) with a strategy (strategies/) and calls the callbacks/.
-5. After the workers have ended, export.py writes the model of a checkpoint. launch/export_task.py decides where.
-
-replay.py (`raylm replay`) starts runs in the same way.
+1. datasets.py and feeder.py, which tokenize windows of rows with Ray Data (data/pipeline.py) and pack them.
+2. launch/ray_train.py or launch/in_process.py, which start the worker function in worker/main.py.
+3. worker/data.py and worker/batches.py, which pick this rank's micro-batches for each step.
+4. worker/loop.py and step.py, which compute the gradients and let a strategy (strategies/) update the weights.
 """

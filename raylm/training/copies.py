@@ -7,9 +7,6 @@ A refused start keeps its copies, because its error may name their rows. `begin_
 """
 
 import logging
-import time
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
@@ -17,31 +14,11 @@ from raylm.data.sources.copies import Copy, count_needed_rows, find_digest, is_c
 from raylm.data.sources.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
-from raylm.training.callbacks.load import pickle_callbacks
-from raylm.training.checks import check_run
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume import find_resumed_attempt, starts_from_other_run
-from raylm.training.run import TrainResult, run_training
 from raylm.utils.filesystem import format_path, get_basename
 
-if TYPE_CHECKING:
-    from raylm.training.callbacks import Callback
-
 logger = logging.getLogger(__name__)
-
-
-def run_with_objects(
-    loaded: LoadedConfig[TrainConfig], callbacks: "Sequence[Callback]" = (), *, may_use_driver: bool = False
-) -> TrainResult:
-    """Checks a training, copies its objects, and runs it. See `run_training`."""
-
-    def check(config: TrainConfig) -> None:
-        pickle_callbacks(callbacks)
-        check_run(config)
-
-    start_time = time.time()
-    loaded.check_without_rows(check)
-    return run_training(copy_into_run(loaded), callbacks, may_use_driver=may_use_driver, start_time=start_time)
 
 
 def copy_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:

@@ -7,6 +7,7 @@ so all windows are read once, which fills the cache.
 import json
 import logging
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -24,11 +25,19 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
 from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, fingerprint_content
-from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, SUMMARY_FILE, RunDir
 from raylm.training.auto_steps import choose_steps, measure_epoch
 from raylm.training.fingerprint import fingerprint_reference_adapter
 from raylm.training.resolve import ResolvedRun
-from raylm.training.run_length import StepCounter, estimate_order, get_packing_options, plan_evaluation, plan_order
+from raylm.training.run_length import (
+    StepCounter,
+    count_examples_per_step,
+    estimate_order,
+    get_packing_options,
+    plan_evaluation,
+    plan_order,
+)
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 
@@ -37,10 +46,11 @@ logger = logging.getLogger(__name__)
 _MAX_STORED_ROWS = 1000
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PreparedData:
     """The data of a run, as far as they are read before its first step."""
 
+    config: TrainConfig
     dataset: WindowedDataset
     """The training rows. In online RL, they are prompts."""
     table: TokenTable
@@ -49,10 +59,8 @@ class PreparedData:
     """Counts of the windows that were read."""
     held_out: HeldOutRows | None = None
     """With `data.eval_ratio`, the rows that no window may train on."""
-    order: BatchOrder | None = None
-    """The order of data with several windows. That of a single window is planned by each run that uses it."""
-    order_key: str = ""
-    """Digest of the settings that determine `order`."""
+    streamed_order: BatchOrder | None = None
+    """The order of data with several windows, which is planned while they are read."""
     digests: tuple[str, ...] = ()
     """With several windows, the digest of the tokens of each one that was read."""
     evaluation: tuple[TokenTable, BatchOrder] | None = None
@@ -63,29 +71,45 @@ class PreparedData:
     @property
     def is_fully_read(self) -> bool:
         """Whether all windows were read and checked. Otherwise, only the first one was."""
-        return not (self.order and self.order.is_estimated)
+        return not (self.streamed_order and self.streamed_order.is_estimated)
 
     def resolve_auto(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with the batch size, epochs and packing that `auto` chooses for this data."""
         return choose_steps(config, measure_epoch(self.table, scale=len(self.dataset.windows)))
 
-    def fits(self, config: TrainConfig) -> bool:
-        """Returns whether a run with the same rows and tokens, such as another trial of a sweep, can use these data."""
-        return self.order is None or self.order_key == _compute_order_key(self.resolve_auto(config))
+    @cached_property
+    def order(self) -> BatchOrder:
+        """Which sequences each step trains on."""
+        return self.streamed_order or plan_order(self.resolve_auto(self.config), self.table.lengths, self.table.weights)
 
-    def plan(self, config: TrainConfig) -> BatchOrder:
-        """Returns the order of a run that `fits`."""
-        return self.order or plan_order(config, self.table.lengths, self.table.weights)
+    def reuse_for(self, config: TrainConfig) -> "PreparedData | None":
+        """Returns this data for another run on the same tokens, such as a sweep's next trial. Returns None if that run
+        must read the windows again to count its steps."""
+        keys = {_compute_order_key(self.resolve_auto(settings)) for settings in (self.config, config)}
+        return None if self.streamed_order and len(keys) > 1 else replace(self, config=config)
+
+    def write_summary(self, run: RunDir, report: DataReport) -> None:
+        """Writes data.json: the counts of the training rows that were read, and the run's size."""
+        summary = {
+            **report.summarize(),
+            "num_windows": self.order.num_windows,
+            "num_steps": self.order.num_steps,
+            "num_epochs": len(self.order.steps_per_epoch),
+            "examples_per_step": count_examples_per_step(self.order, self.table),
+        }
+        write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
 
-def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
-    """Reads the data that a run needs to start. Ray must be connected. Raises DataError.
+def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, evaluates: bool = True) -> PreparedData:
+    """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py). Raises DataError.
 
     folder: for the rejected rows and other reports.
     scratch: for copies of rows that are not cached. It must exist until the run ends.
+    evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
     """
     config = resolved.config
     data_config = config.data
+    EventsWriter(folder).write("tokenizing")
     dataset = open_dataset(
         data_config.train,
         resolved.train_files,
@@ -106,7 +130,7 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         later_windows = (table for table, _ in reader.read_all(first=1))
         sample = reader.read_sample() if len(dataset.windows) > 1 else window
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
-    data = PreparedData(dataset, *select_training_rows(config, window, report, held_out), held_out)
+    data = PreparedData(config, dataset, *select_training_rows(config, window, report, held_out), held_out)
     if len(dataset.windows) > 1:
         data = _plan_windows(data.resolve_auto(config), data, reader, folder)
     data.report.check(
@@ -121,6 +145,8 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path) -> Prepared
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no row to train on.", "Raise it, or add data.")
         logger.info("data.train_ratio: training on %.3g %% of the training rows", 100 * data_config.train_ratio)
+    if not evaluates:
+        return data
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
     if data.is_fully_read and data.report.for_evaluation == data.report.used:
@@ -199,7 +225,7 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
             digests.append(table.compute_digest())
             report = report.add(window_report)
         order = counter.build_order()
-    return replace(data, report=report, order=order, order_key=_compute_order_key(config), digests=tuple(digests))
+    return replace(data, report=report, streamed_order=order, digests=tuple(digests))
 
 
 def _compute_order_key(config: TrainConfig) -> str:

@@ -11,7 +11,7 @@ import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from pathlib import Path
@@ -34,7 +34,8 @@ from raylm.training.datasets import (
 )
 from raylm.training.job import WorkerJob
 from raylm.training.run_length import get_packing_options
-from raylm.utils.cluster import get_results, quiet_ray, start_actor
+from raylm.training.worker.data import WorkerData
+from raylm.utils.cluster import get_results, quiet_ray, require_ray, start_actor
 from raylm.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -49,6 +50,16 @@ _MAX_CALLS = 256
 """Number of workers that can wait for a window at once. Others wait in the queue of the actor."""
 _MAX_RETRIES = 3
 _SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
+
+
+@contextmanager
+def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
+    """Yields the workers' data. If it has more than one window, a feeder streams the others until the block ends."""
+    with ExitStack() as stack:
+        if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
+            stack.callback(lambda: data.write_summary(job.run, collect_reports(job.run, data.report)))
+        fetch_window = stack.enter_context(run_feeder(job, data)) if data.order.needs_feeder else None
+        yield WorkerData(data.table, data.order, fetch_window, data.evaluation, data.prompts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +192,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     """
     import ray
 
+    require_ray()
     first_report = None if data.is_fully_read else data.report
     references = [ray.put(FeederJob(job.config, job.run, data.dataset, data.held_out, first_report, data.digests))]
     node = ray.get_runtime_context().get_node_id()

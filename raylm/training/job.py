@@ -1,7 +1,8 @@
-"""The input of a training worker (WorkerJob, WorkerData) and its output (WorkerResult)."""
+"""What a training worker is told to do (WorkerJob), and what it returns (WorkerResult)."""
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,16 +12,43 @@ from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
 
 if TYPE_CHECKING:
-    import numpy as np
-
-    from raylm.data.batching.batch import PackedBatch
     from raylm.data.batching.sampler import WindowStart
     from raylm.data.cache import Cache
-    from raylm.rollouts.collector import RolloutCollector
-    from raylm.utils.imports import Pickled
 
 Report = Callable[[dict[str, float], Path | None], None]
 """Gets metrics, and the complete checkpoint that they belong to or None. It waits until all ranks have called it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """Resources of the workers. num_workers: a number, or the minimum and maximum of an elastic run."""
+
+    num_workers: int | tuple[int, int] = 1
+    cpus_per_worker: int = 1
+    use_gpu: bool = False
+    gpus_per_worker: float = 1.0
+    """GPUs of each worker if use_gpu is set. A fraction lets several runs share a GPU."""
+    engine_gpu_share: float = 1.0
+    """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
+    threads: int | None = None
+    """CPU threads of each worker. Default: the CPUs of the node divided by its workers."""
+    shares_nodes: bool = False
+    """Whether other runs start on the same nodes at the same time, as the trials of a sweep do."""
+
+    @property
+    def per_worker(self) -> dict[str, float]:
+        """CPUs and GPUs of a worker, by Ray's names."""
+        if self.use_gpu:
+            return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
+        return {"CPU": self.cpus_per_worker}
+
+    def compute_host_share(self, node: Mapping[str, float]) -> float:
+        """Returns the fraction of a node's host memory that a worker may use. If runs share the node, that's the
+        worker's fraction of its GPUs, or of its CPUs in a run without GPUs."""
+        if not self.shares_nodes:
+            return 1.0
+        name = "GPU" if self.use_gpu else "CPU"
+        return self.per_worker[name] / node[name]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +72,9 @@ class WorkerJob:
     """The settings and digests that determine the steps, as JSON (fingerprint.py). Checkpoints store it."""
     start_from: Path | None
     """The checkpoint to resume from."""
-    deadline: float | None = None
-    """Unix time at which the run stops."""
-    callbacks: "tuple[Pickled, ...]" = ()
-    """Callbacks from the arguments of `raylm.train`."""
+    start_time: float = field(default_factory=time.time)
+    """Unix time from which `training.max_time_s` counts."""
+    resources: Resources = field(default_factory=Resources)
     reference_caches: "tuple[Cache, ...]" = ()
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
@@ -61,6 +88,12 @@ class WorkerJob:
         """Number of this attempt."""
         return self.attempts[-1].number if self.attempts else 0
 
+    @property
+    def deadline(self) -> float | None:
+        """Unix time at which the run stops."""
+        max_time_s = self.config.training.max_time_s
+        return None if max_time_s is None else self.start_time + max_time_s
+
     def read_start_step(self) -> int:
         """Returns the step of `start_from`, or 0 without a checkpoint."""
         return read_meta(self.start_from).step if self.start_from else 0
@@ -70,26 +103,6 @@ class WorkerJob:
         from raylm.data.batching.sampler import WindowStart
 
         return WindowStart(*read_meta(self.start_from).window_start) if self.start_from else WindowStart()
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerData:
-    """Functions that return one worker's part of the data."""
-
-    train: Callable[[], Iterable["PackedBatch"]] = lambda: ()
-    """Returns the micro-batches from the start step on."""
-    evaluation: Callable[[], Iterable["PackedBatch"]] | None = None
-    """Returns the batches of all evaluation sets."""
-    reference: Callable[["np.ndarray"], Iterable["PackedBatch"]] = lambda known: ()
-    """Returns each training and evaluation row once, except those with the given digests."""
-    rollouts: "Callable[[], RolloutCollector] | None" = None
-    """Starts the vLLM engines that generate rollouts. None except on rank 0."""
-    send: Callable[[Path], None] | None = None
-    """Moves a file to the run directory of rank 0. None if this rank sees that directory."""
-    find_window_start: Callable[[int], tuple[int, ...]] = lambda step: ()
-    """Returns `CheckpointMeta.window_start` for a step."""
-    report: Report | None = None
-    """Reports to Ray Train. None if it has no controller, because the only worker runs in the driver."""
 
 
 @dataclass(frozen=True, slots=True)

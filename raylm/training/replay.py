@@ -17,6 +17,7 @@ from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
+from raylm.data.sources.objects import load_with_objects
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
@@ -25,10 +26,8 @@ from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
-from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
-from raylm.training.run import run_workers
-from raylm.training.start import start_run
+from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
@@ -69,11 +68,11 @@ class Replay(ReadableResult):
 
 
 def replay(
-    run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, may_use_driver: bool = False
+    run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, owns_process: bool = False
 ) -> Replay:
     """Repeats a step from the nearest checkpoint. Implements `raylm.replay`.
 
-    may_use_driver: see `fit` in training/launch/ray_train.py.
+    owns_process: see `run_training`.
     """
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
@@ -90,18 +89,17 @@ def replay(
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
             original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, Path(folder) / "run", resume)
-            resolved = check_run(load_config(TrainConfig, original, overrides))
             if stage is stages[-1]:
                 span = ReplaySpan(step, saves=False)
             else:
                 span = ReplaySpan(stage.last_step or step, saves=True)
-            with start_run(replace(resolved, eval_files=())) as started:
-                run_workers(replace(started, job=replace(started.job, replay=span)), may_use_driver=may_use_driver)
+            loaded = load_with_objects(TrainConfig, original, overrides)
+            repeated_dir = Path(run_training(loaded, owns_process=owns_process, replay=span).run_dir)
             resume = "auto"
-        now = _read_step(Path(resolved.config.run.dir), step)
-        repeated = read_attempts(Path(resolved.config.run.dir))[-1]
+        now = _read_step(repeated_dir, step)
+        repeated = read_attempts(repeated_dir)[-1]
     gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    changes = _describe_overrides(original, load_config(TrainConfig, original, overrides))
+    changes = _describe_overrides(original, loaded.config)
     return Replay(
         step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
     )

@@ -5,8 +5,6 @@ two stages of a start disagree. `resolve` also makes the checks that need no hea
 """
 
 import os
-import re
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,30 +13,23 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from raylm.config.data import SourceConfig
-from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import CheckpointConfig
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.rows import check_first_rows
-from raylm.errors import ConfigError, suggest_name
 from raylm.models.folder import find_exported_model, locate_model, resolve_commit, resolve_model_folder
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.optim.checks import check_optimizer_use
-from raylm.runs.metrics import list_run_metrics
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
-from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.auto_steps import pin_steps
-from raylm.training.callbacks.load import load_callback
+from raylm.training.checks.settings import check_settings
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.fingerprint import pin_date, pin_learning_rate
 from raylm.training.resume import find_origin, find_resumed_attempt, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme, join_url
 from raylm.utils.hub_files import get_commit
-from raylm.utils.imports import load_function
 from raylm.utils.ray_jobs import check_shared_folder
-from raylm.utils.urls import has_hidden_argument
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -55,8 +46,6 @@ class ResolvedRun:
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
     """Setting that names code of the user -> digest of this code."""
-    deadline: float | None
-    """Unix time at which `training.max_time_s` is over."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
@@ -66,10 +55,8 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
 
     needs_weights: False accepts model folders without weights, for `raylm plan`.
     """
-    max_time_s = config.training.max_time_s
-    deadline = None if max_time_s is None else time.time() + max_time_s
     config = make_paths_absolute(config)
-    _check_settings(config)
+    check_settings(config)
     run = RunDir(Path(config.run.dir), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
@@ -98,7 +85,7 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config))
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
@@ -232,27 +219,3 @@ def _make_location_absolute(location: str | None) -> str | None:
     if not location or get_scheme(location):
         return location
     return str(Path(location).expanduser().resolve())
-
-
-def _check_settings(config: TrainConfig) -> None:
-    """Checks the DeepSpeed JSON, the trackers, the metric of checkpoints, and the callbacks and the loss of the
-    user."""
-    check_deepspeed_json(config)
-    check_trackers(config.metrics)
-    metric = config.checkpoint.metric
-    known = list_run_metrics(config)
-    is_default = metric == CheckpointConfig().metric
-    is_task_metric = config.evaluation and re.fullmatch("eval/.+/accuracy", metric)  # TaskScores checks these
-    if not (is_default or is_task_metric or metric in known):
-        raise ConfigError("checkpoint.metric", f"{metric!r} is not a metric of this run.", suggest_name(metric, known))
-    for name in config.training.callbacks:
-        load_callback(name).check(config)
-    if config.evaluation:
-        from raylm.training.callbacks.tasks import TaskScores
-
-        TaskScores().check(config)
-    if config.objective.function:
-        load_function(config.objective.function, "objective.function")
-    rollout = config.rollout
-    if rollout and rollout.agent and not rollout.replay and has_hidden_argument(rollout.agent):
-        raise ConfigError("rollout.agent", "has a secret that raylm does not store.", "Set the full command again.")

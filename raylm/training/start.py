@@ -1,135 +1,76 @@
-"""Starts a run: `raylm.train`, a trial of a sweep and `raylm replay` all call `start_run`.
+"""Begins an attempt: one start of a run, whether it's new or resumed.
 
-The order is fixed: lock the run directory, compare the settings with the earlier run, connect to Ray, place the
-workers, read the first window, compare the data. Only then does the run directory change, so a refused attempt changes
-nothing.
+The settings are compared with the earlier attempt before the data is read, and the data afterward. Only then does the
+run directory change, so a refused attempt changes nothing.
 """
 
-import json
 import logging
-import os
 import shutil
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from raylm.config.data import DataConfig
-from raylm.data.batching.sampler import BatchOrder
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
-from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
 from raylm.runs.checkpoints.layout import WINDOWS
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
-from raylm.runs.progress import watch_run
-from raylm.runs.run_dir import SUMMARY_FILE, RunDir, begin_run, dump_stored_settings, open_run_dir
+from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.training.auto_steps import describe_choice
-from raylm.training.checks import check_device
-from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
+from raylm.training.datasets import PreparedData, make_reference_caches
 from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
-from raylm.training.job import WorkerJob
-from raylm.training.launch.nodes import Resources, find_resources
+from raylm.training.job import Resources, WorkerJob
 from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
 from raylm.training.run_length import (
-    count_examples_per_step,
     describe_steps,
     warn_about_idle_workers,
     warn_about_run_length,
 )
 from raylm.training.score_name import name_score
-from raylm.utils.cluster import connect_to_ray, describe_connecting
-from raylm.utils.files import write_atomically
-from raylm.utils.locks import work_folder
 from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class PlannedData:
-    """The data of a run, and their order."""
-
-    prepared: PreparedData
-    order: BatchOrder
-
-    def write_summary(self, run: RunDir, report: DataReport) -> None:
-        """Writes data.json: the counts of the training rows that were read, and the run's size."""
-        summary = {
-            **report.summarize(),
-            "num_windows": self.order.num_windows,
-            "num_steps": self.order.num_steps,
-            "num_epochs": len(self.order.steps_per_epoch),
-            "examples_per_step": count_examples_per_step(self.order, self.prepared.table),
-        }
-        write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
+def check_resume(resolved: ResolvedRun, run: RunDir) -> ResumePoint:
+    """Returns where the run starts. Raises RaylmError if its settings don't match the attempt that it continues."""
+    point = find_resume_point(resolved.config, run)
+    _check_fingerprint(resolved, run, point, compute_settings_fingerprint(resolved.config))
+    return point
 
 
-@dataclass(frozen=True, slots=True)
-class StartedRun:
-    """A run whose workers can start."""
-
-    job: WorkerJob
-    resources: Resources
-    data: PlannedData
-
-
-@contextmanager
-def start_run(
-    resolved: ResolvedRun,
-    *,
-    prepared: PreparedData | None = None,
-    resources: Resources | None = None,
-    wait_s: float = 0.0,
-    is_trial: bool = False,
-) -> Iterator[StartedRun]:
-    """Starts an attempt of a run. Within the block, the run directory is locked, Ray is connected, and the progress is
-    shown. Raises RaylmError.
-
-    prepared, resources: the data and the resources, if a sweep already has them for all its trials.
-    wait_s: time to wait for another process that uses the run directory.
-    is_trial: see `WorkerJob.is_trial`.
-    """
-    config = resolved.config
-    with open_run_dir(config, wait_s=wait_s) as run:
-        point = find_resume_point(config, run)
-        _check_fingerprint(resolved, run, point, compute_settings_fingerprint(config))
-        events = EventsWriter(run.start)
-        events.write(describe_connecting(config.cluster.address))
-        needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
-        with (
-            watch_run(run.path),
-            connect_to_ray(config.cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)),
-            work_folder(run.path / "copied-rows") as scratch,
-        ):
-            resources = resources or find_resources(config, run)
-            check_device(config, on_gpu=resources.use_gpu)
-            if prepared is None or not prepared.fits(config):
-                events.write("tokenizing")
-                prepared = prepare_data(resolved, run.start, scratch)
-            config = prepared.resolve_auto(config)
-            if choice := describe_choice(resolved.config, config):
-                logger.info("auto: chose %s for this dataset", choice)
-            resolved = replace(resolved, config=config)
-            data = _plan_data(resolved, prepared)
-            earlier = read_attempts(run.path) if config.training.resume else []
-            attempt = _describe_attempt(resolved, point, data, number=len(earlier))
-            _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
-            job = replace(_make_job(resolved, run, point, data, attempt), is_trial=is_trial)
-            _log_resume(job, point, earlier)
-            begin_run(config, run)
-            set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
-            append_attempt(run.path, attempt)
-            _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
-            write_piece_list(run, prepared.dataset)
-            data.write_summary(run, prepared.report)
-            yield StartedRun(job, resources, data)
+def begin_attempt(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, resources: Resources
+) -> WorkerJob:
+    """Records a new attempt in the locked run directory, and returns the workers' job. Raises CheckpointError if the
+    data doesn't match the attempt that it continues."""
+    config = data.resolve_auto(resolved.config)
+    if choice := describe_choice(resolved.config, config):
+        logger.info("auto: chose %s for this dataset", choice)
+    resolved = replace(resolved, config=config)
+    logger.info("data.train: %s", describe_steps(data.order, data.table))
+    warn_about_run_length(config, data.order.num_steps)
+    warn_about_idle_workers(config)
+    earlier = read_attempts(run.path) if config.training.resume else []
+    attempt = _describe_attempt(resolved, point, data, number=len(earlier))
+    _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
+    job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
+    _log_resume(job, point, earlier)
+    begin_run(config, run)
+    set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
+    append_attempt(run.path, attempt)
+    _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
+    write_piece_list(run, data.dataset)
+    data.write_summary(run, data.report)
+    EventsWriter(run.path).write("starting the workers")
+    return job
 
 
 def _check_fingerprint(
@@ -137,7 +78,7 @@ def _check_fingerprint(
     run: RunDir,
     point: ResumePoint,
     fingerprint: Mapping[str, Any],
-    data: PlannedData | None = None,
+    data: PreparedData | None = None,
 ) -> None:
     """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
 
@@ -151,7 +92,7 @@ def _check_fingerprint(
         earlier_run = run.uri or str(run.path)
         if point.origin and point.checkpoint:
             earlier_run = str(point.checkpoint.parent.parent)
-        change = describe_changed_piece(earlier_run, data.prepared.dataset)
+        change = describe_changed_piece(earlier_run, data.dataset)
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
@@ -170,15 +111,7 @@ def _clear_outdated_windows(run: RunDir, attempt: Attempt, *, has_checkpoint: bo
         marker.touch()
 
 
-def _plan_data(resolved: ResolvedRun, prepared: PreparedData) -> PlannedData:
-    order = prepared.plan(resolved.config)
-    logger.info("data.train: %s", describe_steps(order, prepared.table))
-    warn_about_run_length(resolved.config, order.num_steps)
-    warn_about_idle_workers(resolved.config)
-    return PlannedData(prepared, order)
-
-
-def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedData, *, number: int) -> Attempt:
+def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
     config = resolved.config
     versions = [fingerprint_content(file) for file in resolved.train_files]
     return Attempt(
@@ -187,11 +120,11 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         num_steps=data.order.num_steps,
         settings=dump_stored_settings(config),
         code=resolved.code,
-        score_name=name_score(resolved, data.prepared),
+        score_name=name_score(resolved, data),
         origin=point.origin,
         time=round(time.time(), 3),
-        fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
-        datasets=tuple(_describe_datasets(data.prepared)),
+        fingerprint=compute_run_fingerprint(config, data.dataset, data.table),
+        datasets=tuple(_describe_datasets(data)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )
 
@@ -202,7 +135,9 @@ def _describe_datasets(prepared: PreparedData) -> Iterator[DatasetRecord]:
         yield DatasetRecord(source.path, num_rows, prepared.dataset.digest_source(index)[:16])
 
 
-def _make_job(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PlannedData, attempt: Attempt) -> WorkerJob:
+def _make_job(
+    resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: PreparedData, attempt: Attempt
+) -> WorkerJob:
     config = resolved.config
     # Workers read no data files, and Ray shows their arguments in its dashboard.
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
@@ -214,7 +149,6 @@ def _make_job(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: Plan
         fingerprint=dict(attempt.fingerprint),
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
-        deadline=resolved.deadline,
         reference_caches=make_reference_caches(config, run),
     )
 

@@ -19,7 +19,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoin
 from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.training.launch.nodes import Resources
+from raylm.training.job import Resources
 from raylm.training.resolve import ResolvedRun
 from raylm.tuning.journal import Journal, SweepState, TrialReport, end_attempt
 from raylm.tuning.search import Search

@@ -12,7 +12,8 @@ from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
-from raylm.training.launch.nodes import Resources, list_rollout_demands, resolve_use_gpu
+from raylm.training.job import Resources
+from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
 from raylm.utils.formatting import format_count
 from raylm.utils.placement import Demand, Node, Placement, can_grow, find_shortage, raise_or_wait, sum_resource
 

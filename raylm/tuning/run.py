@@ -269,7 +269,7 @@ def _prepare_datasets(
     trial_configs: TrialConfigs, configs: Sequence[TrainConfig], scratch: Path
 ) -> dict[str, "PreparedData"]:
     """Prepares each dataset of the trials once, and returns them by key. scratch: see `prepare_data`."""
-    from raylm.training.checks import check_before_start
+    from raylm.training.checks.run import check_before_start
     from raylm.training.datasets import prepare_data
 
     data = {}

@@ -11,8 +11,8 @@ when the next trial starts.
 import math
 import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -23,17 +23,51 @@ from raylm.config.base import attach_objects
 from raylm.errors import CheckpointError, ClusterError, RaylmError, RunDirError, TrainingError, last_line
 from raylm.runs.checkpoints.layout import find_checkpoint, format_checkpoint_name, read_meta
 from raylm.runs.control import STOP_FILE, pause_at_step
-from raylm.training.datasets import PreparedData
-from raylm.training.run import run_workers, write_end_event
-from raylm.training.start import start_run
+from raylm.runs.metrics import EventsWriter
+from raylm.runs.run_dir import open_run_dir
+from raylm.training.checks.cluster import check_device
+from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.feeder import feed_workers
+from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.launch import ray_train
+from raylm.training.result import write_end_event
+from raylm.training.start import begin_attempt, check_resume
 from raylm.tuning.controller import TrialPlan
 from raylm.tuning.journal import TrialReport
 from raylm.tuning.trial_configs import compute_data_key
+from raylm.utils.locks import work_folder
 
 POLL_S = 0.05
 STOP_TIMEOUT_S = 600.0
 """Time limit for a training to stop, which it does after its current step. Ray kills a trial's process after the same
 time."""
+
+
+@contextmanager
+def begin_trial(plan: TrialPlan, prepared: PreparedData | None) -> Iterator[tuple[WorkerJob, PreparedData]]:
+    """Locks a trial's run directory for the block, and begins an attempt. The sweep has already checked its settings.
+
+    prepared: the trial's data, if the sweep has prepared it.
+    """
+    resolved = plan.resolved
+    check_device(resolved.config, on_gpu=plan.resources.use_gpu)
+    # If another process still trains this trial, its driver was killed, and it will end soon.
+    with open_run_dir(resolved.config, wait_s=STOP_TIMEOUT_S) as run, work_folder(run.scratch) as scratch:
+        EventsWriter(run.start).write_start(time.time())
+        resume_point = check_resume(resolved, run)
+        reused = prepared.reuse_for(resolved.config) if prepared else None
+        data = reused or prepare_data(resolved, run.start, scratch)
+        yield replace(begin_attempt(resolved, run, resume_point, data, plan.resources), is_trial=True), data
+
+
+def train_trial(job: WorkerJob, data: PreparedData) -> WorkerResult:
+    """Trains a trial on Ray Train. Raises the error that ended its workers."""
+    from ray.train.torch import TorchTrainer
+
+    with feed_workers(job, data) as worker_data:
+        trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data))
+        with ray_train.supervise(trainer, job):
+            return ray_train.collect_result(job, trainer.fit())
 
 
 class RunningTrial:
@@ -46,15 +80,10 @@ class RunningTrial:
         self._reported_step = plan.reported_step
         self._context = ExitStack()
         prepared = data.get(compute_data_key(self._config))
-        # If another process still trains this trial, its driver was killed, and it will end soon.
-        start = start_run(
-            plan.resolved, prepared=prepared, resources=plan.resources, wait_s=STOP_TIMEOUT_S, is_trial=True
-        )
-        self._started = self._context.enter_context(start)
-        self._run = self._started.job.run
-        self._num_steps = self._started.job.num_steps
-        planned = self._started.data
-        self._tokens_per_step = planned.order.compute_mean_per_step(planned.prepared.table.lengths)
+        self._job, self._data = self._context.enter_context(begin_trial(plan, prepared))
+        self._run = self._job.run
+        self._num_steps = self._job.num_steps
+        self._tokens_per_step = self._data.order.compute_mean_per_step(self._data.table.lengths)
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._train, name="raylm-trial", daemon=True)
         self._thread.start()
@@ -102,7 +131,7 @@ class RunningTrial:
 
     def _train(self) -> None:
         try:
-            write_end_event(self._run, run_workers(self._started))
+            write_end_event(self._run, train_trial(self._job, self._data))
         except BaseException as error:  # wait_for_report raises it
             self._error = error
         finally:

@@ -20,7 +20,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point

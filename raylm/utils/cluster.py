@@ -9,7 +9,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import cache
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -35,8 +37,6 @@ T = TypeVar("T")
 
 HEAD = "node:__internal_head__"
 """Resource of the head node of every Ray cluster, with an amount of 1."""
-STARTING_RAY = "starting Ray"
-CONNECTING_TO_RAY = "connecting to Ray"
 _OWN_RAY = "RAYLM_OWN_RAY"
 _USAGE = "RAY_USAGE_STATS_ENABLED"
 LOCAL_ENVIRONMENT = {
@@ -92,6 +92,23 @@ def connect_to_ray(
         )
     with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
         yield ray
+
+
+@contextmanager
+def connect_when_needed(address: str | None, *, num_cpus: int) -> Iterator[None]:
+    """Like `connect_to_ray`, but connects only when this thread first calls `require_ray`."""
+    with ExitStack() as stack:
+        connect = cache(lambda: stack.enter_context(connect_to_ray(address, num_cpus=num_cpus)))
+        stack.callback(_CONNECT.reset, _CONNECT.set(connect))
+        yield
+
+
+def require_ray() -> None:
+    """Makes the connection that `connect_when_needed` has put off, if there is one. Raises ClusterError."""
+    _CONNECT.get()()
+
+
+_CONNECT: ContextVar[Callable[[], object]] = ContextVar("connect", default=lambda: None)
 
 
 class _Connection:
@@ -189,9 +206,8 @@ def check_address(address: str | None) -> None:
     needs a minute to notice that the machine is not a node. Does nothing if Ray is already connected."""
     import psutil
 
-    ray = sys.modules.get("ray")
     address = _choose_address(address)
-    if not address or (ray and ray.is_initialized()):
+    if not address or is_connected():
         return
     address = _resolve_dashboard_url(address)
     if address.startswith("ray://"):
@@ -296,15 +312,20 @@ def _make_connection_error(address: str, error: BaseException) -> ClusterError:
     return ClusterError(f"Ray cluster {address}", f"does not respond: {problem}.", remedy)
 
 
+def is_connected() -> bool:
+    """Returns whether this process is connected to Ray, without importing it."""
+    ray = sys.modules.get("ray")
+    return bool(ray and ray.is_initialized())
+
+
 def is_local(address: str | None) -> bool:
     """Returns whether `connect_to_ray` would start a local Ray."""
-    ray = sys.modules.get("ray")  # if it is not imported, it is not connected
-    return not ((ray and ray.is_initialized()) or address or os.environ.get("RAY_ADDRESS"))
+    return not (is_connected() or address or os.environ.get("RAY_ADDRESS"))
 
 
 def describe_connecting(address: str | None) -> str:
     """Returns the phase in which `connect_to_ray` is called, for the progress."""
-    return STARTING_RAY if is_local(address) else CONNECTING_TO_RAY
+    return "starting Ray" if is_local(address) else "connecting to Ray"
 
 
 def uses_local_ray() -> bool:
@@ -326,19 +347,24 @@ def count_usable_gpus() -> int:
     return torch.cuda.device_count() if has_usable_gpu() else 0
 
 
+def find_local_gpus() -> int:
+    """Returns `count_usable_gpus()`, and warns if this machine has only GPUs that PyTorch can't use."""
+    num_gpus = count_usable_gpus()
+    if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
+        logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
+    return num_gpus
+
+
 def is_on_cluster() -> bool:
     """Returns whether this process is connected to a cluster, rather than to a Ray that it started, or to none."""
-    ray = sys.modules.get("ray")  # if it is not imported, it is not connected
-    return bool(ray and ray.is_initialized()) and not uses_local_ray() and not has_started_ray()
+    return is_connected() and not uses_local_ray() and not has_started_ray()
 
 
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
     temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
-    num_gpus = count_usable_gpus()
-    if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
-        logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
+    num_gpus = find_local_gpus()
     for attempt in (1, 2):
         try:
             with keep_sigterm_handler():

@@ -10,7 +10,7 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -211,20 +211,9 @@ def detect_gpu_type() -> str | None:
 # Ray Train
 
 
-def make_trainer_class(*, without_callbacks: Collection[str]) -> "type[TorchTrainer]":
-    """Returns TorchTrainer without its handler of ctrl-c, which aborts without a checkpoint, and without some of its
-    default callbacks. Ray Train has no setting for either. without_callbacks: names of their classes."""
-    from ray.train.torch import TorchTrainer
-
-    class Trainer(TorchTrainer):
-        def _create_default_callbacks(self) -> "list[ControllerCallback]":
-            callbacks = super()._create_default_callbacks()
-            return [callback for callback in callbacks if type(callback).__name__ not in without_callbacks]
-
-        def _register_sigint_handler(self, controller: Any) -> None:
-            """Installs no handler."""
-
-    return Trainer
+def keep_sigint_handler(trainer: "TorchTrainer") -> None:
+    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint. There is no setting."""
+    vars(trainer)["_register_sigint_handler"] = lambda controller: None
 
 
 def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], int]) -> None:
@@ -307,10 +296,7 @@ def is_preempted() -> bool:
     """Returns in a worker whether a node of its run will be preempted. The public `ray.train.get_preemption_info` would
     add a barrier of all workers to every step."""
     from ray.train.v2._internal.execution.context import get_train_context
-    from ray.train.v2._internal.execution.train_fn_utils import get_train_fn_utils
 
-    if not get_train_fn_utils().is_distributed():  # Ray's local mode
-        return False
     return get_train_context().preemption_context.preemption_info is not None
 
 

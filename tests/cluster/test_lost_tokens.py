@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raylm.runs.metrics import read_events, read_metrics
-from tests import in_driver
+from tests import in_process
 from tests.cluster.conftest import ADDRESS, Hosts
 from tests.cluster.support import NO_DASHBOARD
 from tests.integration.window_support import read_steps, write_mix
@@ -49,7 +49,7 @@ def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one
     """The head has no CPUs, so the worker of Ray Train is on one of the two other nodes, and is lost with it or not."""
     shutil.copytree(tiny_model_dir, tmp_path / "model")
     write_mix(tmp_path, 16_000, min_words=53)
-    undisturbed = in_driver.train(json.loads(format_settings(tmp_path)), {"run.dir": str(tmp_path / "run")})
+    undisturbed = in_process.train(json.loads(format_settings(tmp_path)), {"run.dir": str(tmp_path / "run")})
     assert undisturbed.data["num_windows"] >= 5
     expected = read_steps(tmp_path / "run")
     three = hosts(3)

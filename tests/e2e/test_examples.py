@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.rollouts.agents.runner import inspect_agent
-from raylm.training.checks import check_run
+from raylm.training.checks.run import check_run
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]

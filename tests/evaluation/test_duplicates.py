@@ -17,7 +17,7 @@ from raylm.evaluation.duplicates import DUPLICATES_FILE
 from raylm.evaluation.page import read_evaluation_report
 from raylm.evaluation.tasks import read_source_rows
 from raylm.evaluation.training_rows import convert_rows
-from tests import in_driver
+from tests import in_process
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, write_rows
 from tests.evaluation.support import store_duplicates
@@ -119,7 +119,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     data = {"train": str(file), "eval_ratio": 0.3, "max_seq_len": 256, "system": "Be nice."}
     training = {"num_epochs": 1, "global_batch_size": 8, "precision": "fp32"}
     settings = {"model.path": str(tiny_model_dir), "run.dir": str(run), "metrics.report_to": []}
-    in_driver.train({**settings, "data": data, "training": training})
+    in_process.train({**settings, "data": data, "training": training})
     texts = (run / "held-out.jsonl").read_text().splitlines()
     held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]
     expected = [number for number, row in enumerate(held_out) if row < 40 and row ^ 1 not in held_out]

@@ -21,7 +21,7 @@ from raylm.errors import CheckpointError, ConfigError, RaylmError, RunDirError, 
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.conftest import PAIRS
-from tests.in_driver import train
+from tests.in_process import train
 from tests.training.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")

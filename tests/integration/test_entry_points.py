@@ -24,9 +24,9 @@ from raylm.models.folder import list_model_files
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.training.run import TrainResult
+from raylm.training.result import TrainResult
 from raylm.utils.urls import hide_folders
-from tests import in_driver
+from tests import in_process
 from tests.notebook import run_cells
 from tests.published import build_published
 from tests.tiny import build_tiny_model
@@ -155,7 +155,7 @@ class Case:
             "checkpoint": {"interval_steps": 2, "keep_last": 9},
         }
         settings["training"] = {"max_steps": NUM_STEPS, "global_batch_size": 2, **training}
-        return (raylm.train if self.uses_api else in_driver.train)(settings)
+        return (raylm.train if self.uses_api else in_process.train)(settings)
 
     def define_objects(self) -> dict[str, Any]:
         names = self.configuration.objects
@@ -228,7 +228,7 @@ def check_resume(case: Case, folder: Path) -> None:
 
 def check_replay(case: Case, folder: Path) -> None:
     case.finished()
-    replay = raylm.replay if case.uses_api else in_driver.replay
+    replay = raylm.replay if case.uses_api else in_process.replay
     repeated = replay(case.run, 4, case.define_objects())
     assert repeated.start >= 2
     assert (repeated.difference, repeated.changes) == (0, [])

@@ -13,7 +13,7 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import CheckpointError, ConfigError
 from raylm.rollouts.rewards import CombinedRewards, RolloutGroup
 from raylm.runs.attempts import read_attempts
-from tests import in_driver
+from tests import in_process
 from tests.conftest import PAIRS
 from tests.notebook import find_files_with, run_cells
 
@@ -48,7 +48,7 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     run = tmp_path / "run"
     notebook = run_cells(CELL)
     objects = {"objective.function": notebook["loss"], "training.callbacks": [notebook["LogProcess"]]}
-    result = in_driver.train(settings, {"run.dir": run, **objects})
+    result = in_process.train(settings, {"run.dir": run, **objects})
     assert result.metrics["train/loss"] == pytest.approx(7)
     assert "my/process" in result.metrics
     assert "were Python objects" in (run / "export/README.md").read_text()
@@ -63,7 +63,7 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     with pytest.raises(CheckpointError, match=r'made with objective\.function="python:__main__\.loss"'):
         raylm.train(run / "config.yaml", {**longer, "objective.function": lambda log_probs: -log_probs})
     with caplog.at_level("INFO", "raylm"):
-        result = in_driver.train(
+        result = in_process.train(
             run / "config.yaml", {**longer, "objective.function": run_cells(CELL, "LOSS = 8.0")["loss"]}
         )
     assert result.metrics["train/loss"] == pytest.approx(8)

@@ -16,7 +16,7 @@ from raylm.data.sources.copies import CopyFolder
 from raylm.data.sources.objects import DataObject
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
-from tests import in_driver
+from tests import in_process
 from tests.conftest import PAIRS
 from tests.tables import TABLE, assert_converted, read_dataset, read_files, save_object
 
@@ -76,16 +76,16 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     branch = tmp_path / "branch"
     from_checkpoint = {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
     with pytest.raises(CheckpointError, match=r"data\.train\.0: has other rows.* the path of this copy"):
-        in_driver.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
-    in_driver.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
+        in_process.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
+    in_process.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
     assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
     shutil.rmtree(run / "checkpoints/step-00000004")
     with pytest.raises(CheckpointError, match=r"data\.eval\.0: has other rows"):
-        in_driver.train(settings, {"training.resume": "auto", "data.eval": [ROWS[1:4], ROWS[3:6]]})
-    in_driver.train(settings, {"training.resume": "auto"})
+        in_process.train(settings, {"training.resume": "auto", "data.eval": [ROWS[1:4], ROWS[3:6]]})
+    in_process.train(settings, {"training.resume": "auto"})
     assert read_losses(run) == pytest.approx(losses)
     assert len(calls.read_text()) == 30
-    assert in_driver.replay(run, 3).is_same
+    assert in_process.replay(run, 3).is_same
 
 
 def test_every_column_type_from_a_dataset(tmp_path: Path) -> None:
@@ -157,11 +157,11 @@ def test_another_machine_resumes_with_the_copy_in_object_storage(
     storage = f"s3://data/runs?endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
     settings = {**TRAINING, "model.path": str(tiny_model_dir), "run": {"dir": "one", "storage_path": storage}}
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
-    in_driver.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})
+    in_process.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
     failing = ray.data.range(1).map(lambda row: 1 / 0)
-    result = in_driver.train(settings, {"data.train": failing, "training.resume": "auto", "training.max_steps": 3})
+    result = in_process.train(settings, {"data.train": failing, "training.resume": "auto", "training.max_steps": 3})
     assert list(read_losses(Path(result.run_dir))) == [3]
     config = Path(result.run_dir) / "config.yaml"
-    assert in_driver.train(config, ["training.resume=auto", "training.max_steps=4"]).steps == 4
+    assert in_process.train(config, ["training.resume=auto", "training.max_steps=4"]).steps == 4
     assert raylm.explain(result.run_dir, step=4)[0].text.startswith("<|im_start|>user\nquestion")

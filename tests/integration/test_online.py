@@ -21,7 +21,7 @@ from raylm.config.train import TrainConfig
 from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_engines
 from raylm.runs.checkpoints.layout import compute_sha256
 from raylm.runs.metrics import read_metrics
-from tests import in_driver
+from tests import in_process
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -59,7 +59,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: dict[str, Any], tmp_path: Path) -> None:
-    result = in_driver.train(settings)
+    result = in_process.train(settings)
     run = Path(result.run_dir)
     lines = read_metrics(run)
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
@@ -75,10 +75,10 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     assert sum(answer.loss is not None for answer in answers) >= 4
     (prompt, *_) = {answer.row for answer in answers}
     assert {answer.step for answer in raylm.explain(run, row=prompt)} == {2}
-    assert in_driver.replay(run, 3).difference < 1e-4
+    assert in_process.replay(run, 3).difference < 1e-4
     final = read_checkpoint(run / "checkpoints/step-00000003")
     replayed = {"data.eval": [], "rollout.replay": str(run), "run.dir": str(tmp_path / "again")}
-    in_driver.train(settings, replayed)
+    in_process.train(settings, replayed)
     for name, tensor in read_checkpoint(tmp_path / "again/checkpoints/step-00000003").items():
         torch.testing.assert_close(tensor, final[name], rtol=1e-4, atol=1e-5, msg=name)
 
@@ -91,7 +91,7 @@ def test_the_engine_of_a_converted_model_has_its_trained_weights(
     in its own way."""
     run = tmp_path / "run"
     changed = {"model.path": str(published("gpt_oss")), "run.dir": str(run), "data.eval": []}
-    in_driver.train(settings, {**changed, "training.max_steps": 2})
+    in_process.train(settings, {**changed, "training.max_steps": 2})
     lines = read_metrics(run)
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
     assert len(gaps) == 2
@@ -137,7 +137,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         "training.max_steps": 1,
         "run.dir": str(tmp_path / "run"),
     }
-    in_driver.train(settings, changed)
+    in_process.train(settings, changed)
     (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampling_logp_difference" in line]
     assert line["train/sampling_logp_difference"] < 1e-4
     rows = feather.read_table(tmp_path / "run/rollouts/batch-000000.feather").to_pylist()
@@ -253,7 +253,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     answered = complete_lines()
     digests = {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}
     assert digests
-    in_driver.train(tmp_path / "run.yaml", ["training.resume=auto"])
+    in_process.train(tmp_path / "run.yaml", ["training.resume=auto"])
     gap = "train/sampling_logp_difference"
     assert max(line[gap] for line in read_metrics(run) if gap in line) < 1e-3
     assert digests.items() <= {path: compute_sha256(path) for path in run.glob("rollouts/batch-*")}.items()
@@ -263,6 +263,6 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:
             assert all(completion_ids in recorded for _, completion_ids, *_ in sequences)
-    in_driver.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
+    in_process.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
     final, again = (read_checkpoint(folder / "checkpoints/step-00000004") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())

@@ -19,8 +19,8 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
+from raylm.training.checks.method import check_method
 from raylm.training.job import WorkerJob
-from raylm.training.method_checks import check_method
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.worker.memory import RankMemory, choose_experts_folder

@@ -21,7 +21,7 @@ from raylm.errors import CheckpointError, ClusterError, DataError, ModelError, R
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.runs.run_dir import delete_run
 from raylm.training.callbacks import Callback, Run
-from tests import in_driver
+from tests import in_process
 from tests.conftest import PAIRS, command_line, write_conversations
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
@@ -85,7 +85,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def one(ray_cluster: Any, watched: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The result of an undisturbed run with one worker."""
-    return in_driver.train(watched, {"run.dir": str(tmp_path_factory.mktemp("one") / "run")})
+    return in_process.train(watched, {"run.dir": str(tmp_path_factory.mktemp("one") / "run")})
 
 
 def _losses(run_dir: str | Path) -> list[float]:
@@ -144,9 +144,7 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     for label, value in (("workers", 2), ("strategy", "ddp"), ("rows read", 2 * len(PAIRS) + 1)):
         assert f"<tr><th>{label}</th><td>{value}</td></tr>" in report
     assert f"<td>{json.loads((run / 'data-eval.json').read_text())['rows']}</td>" in report
-    assert {"connecting to Ray", "tokenizing", "placing the model", "exporting"} <= set(
-        re.findall("<th>(.*?)</th>", report)
-    )
+    assert {"starting", "tokenizing", "placing the model", "exporting"} <= set(re.findall("<th>(.*?)</th>", report))
     assert json.loads((run / "data.json").read_text())["used"] == 2 * len(PAIRS)
     delete_run(run)
     assert [path.name for path in run.iterdir()] == [".raylm-run"]  # all that a run writes is known as its own
@@ -168,14 +166,14 @@ def test_faults_are_raised_as_themselves(
     settings: dict[str, Any], override: dict[str, Any], kind: type[RaylmError], message: str
 ) -> None:
     with pytest.raises(kind, match=message):
-        in_driver.train(settings, override)
+        in_process.train(settings, override)
 
 
 def test_malformed_rows_stop_a_run(settings: dict[str, Any], write_dataset: Any) -> None:
     rows: list[Any] = [*PAIRS]
     rows[17] = {"messages": [{"role": "bot", "content": "x"}]}
     with pytest.raises(DataError, match=r"bad\.json: instance 17 \(line 1\): role 'bot' is not one of"):
-        in_driver.train(settings, {"data.train": str(write_dataset(rows, "bad.json"))})
+        in_process.train(settings, {"data.train": str(write_dataset(rows, "bad.json"))})
 
 
 def test_a_base_model_learns_a_preset_and_is_exported_with_it(
@@ -193,14 +191,14 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]
     assert exported.apply_chat_template(messages, tokenize=False) == "<|endoftext|>hiyes<|endoftext|>"
     with pytest.raises(DataError, match="and the tokenizer has no chat template"):
-        in_driver.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
+        in_process.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
 
 
 @pytest.fixture
 def older_run(settings: dict[str, Any], tmp_path: Path) -> Path:
     """A run of 2 steps with LoRA, of which only the configuration and the checkpoint are left."""
     overrides = {"training.method": "lora", "training.max_steps": 2, "lora.alpha": 32.0, "export.enabled": False}
-    in_driver.train(settings, overrides)
+    in_process.train(settings, overrides)
     delete_run(tmp_path / "run", keep=("config.yaml", "checkpoints"))
     return tmp_path / "run"
 
@@ -230,7 +228,7 @@ def test_a_start_that_is_refused_leaves_the_earlier_run_as_it_is(
     bad = write_conversations(older_run.parent / "bad.json", [*PAIRS[:17], {"messages": [{"role": "bot"}]}])
     before = {file: file.read_bytes() for file in older_run.rglob("*") if file.is_file() and file.name != ".raylm-run"}
     with pytest.raises(RaylmError, match=message):
-        in_driver.train(older_run / "config.yaml", [override.replace("BAD", str(bad)) for override in overrides])
+        in_process.train(older_run / "config.yaml", [override.replace("BAD", str(bad)) for override in overrides])
     assert {file: file.read_bytes() for file in before if file.is_file()} == before
     assert not (older_run / "events.jsonl").exists()
 
@@ -248,7 +246,9 @@ def test_a_run_with_the_current_date_in_its_template_resumes_the_next_day(
         clock = SimpleNamespace(now=lambda: datetime(2026, 12, day, 9))
         monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", clock)
         changes = {"model.path": str(tmp_path / "model"), "data.eval_ratio": 0.2, "data.cache": False}
-        return in_driver.train(settings, {**changes, **{f"training.{name}": value for name, value in training.items()}})
+        return in_process.train(
+            settings, {**changes, **{f"training.{name}": value for name, value in training.items()}}
+        )
 
     train(23, max_steps=1)
     assert train(24, max_steps=2, resume="auto").steps == 2
@@ -265,14 +265,14 @@ def test_resuming_extends_a_run_and_refuses_another(
     resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.report_to": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
     with pytest.raises(CheckpointError, match=r"was made with lora\.rank=4, the configuration says 8"):
-        in_driver.train(watched, {**resume, "lora.rank": 8})
+        in_process.train(watched, {**resume, "lora.rank": 8})
     with caplog.at_level("INFO", "raylm"):
-        again = in_driver.train(watched, {**resume, "training.max_steps": 14})
+        again = in_process.train(watched, {**resume, "training.max_steps": 14})
     assert again.steps == 14
     assert re.search(
         r"step-00000012: step 13 of 14 steps, learning rate \S+ \(with the previous 12 steps: ", caplog.text
     )
     older = {**resume, "training.resume": f"{one.run_dir}/checkpoints/step-00000012"}
     with pytest.raises(CheckpointError, match="contains its own checkpoints, the newest step-00000014"):
-        in_driver.train(watched, older)
+        in_process.train(watched, older)
     assert [line["step"] for line in read_metrics(Path(one.run_dir)) if "train/loss" in line] == [*range(1, 15)]

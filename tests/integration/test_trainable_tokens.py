@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import raylm
-from tests import in_driver
+from tests import in_process
 from tests.tiny import build_tiny_model
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
@@ -47,5 +47,5 @@ def _answer(folder: str | None) -> list[str]:
 
 def test_lora_learns_to_say_a_new_token(settings: dict[str, Any]) -> None:
     lora = {"training.method": "lora", "lora.rank": 4, "lora.target_modules": ["q_proj", "v_proj"]}
-    result = in_driver.train(settings, lora)
+    result = in_process.train(settings, lora)
     assert _answer(result.export_dir)[0] == "<|act|>"

@@ -17,7 +17,7 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_sequences
 from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import DataError
-from raylm.training.checks import check_run
+from raylm.training.checks.run import check_run
 
 EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"
 

@@ -18,7 +18,7 @@ from raylm.errors import DataError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run
-from tests import in_driver
+from tests import in_process
 from tests.conftest import command_line
 from tests.data.support import chat, user, write_rows
 from tests.integration.window_support import format_rows, read_steps, write_mix
@@ -69,7 +69,7 @@ def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
         "optimizer.learning_rate": 5e-3,
         "export.enabled": True,
     }
-    result = in_driver.train(settings)
+    result = in_process.train(settings)
     assert result.data["num_windows"] == 4
     prompts = [[user(make_noise() + str(number % 4) * 4)] for number in range(100)]
     tokenizer = AutoTokenizer.from_pretrained(result.export_dir)
@@ -105,7 +105,7 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
     settings |= {"data.shuffle": False, "data.piece_bytes": 9000, "data.train": str(file)}
     run = tmp_path / "run"
     with pytest.raises(DataError, match=rf"large\.jsonl: line {bad_line}: has no messages") as caught:
-        in_driver.train(settings)
+        in_process.train(settings)
     checkpoint = find_newest_checkpoint(run / "checkpoints")
     assert checkpoint
     meta = read_meta(checkpoint)
@@ -114,11 +114,11 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
     assert f"quarantine to skip it. A changed file needs a new run. Step {meta.step} has a" in str(caught.value)
 
     settings["data.on_bad_row"] = "quarantine"
-    result = in_driver.train(settings, {"training.resume": "auto"})
+    result = in_process.train(settings, {"training.resume": "auto"})
     assert (result.steps, result.data["used"], result.data["rejected"]) == (NUM_STEPS, NUM_ROWS, {"malformed": 1})
     assert [json.loads(line)["line"] for line in (run / "rejected.jsonl").read_text().splitlines()] == [bad_line]
     by_epochs = {"run.dir": str(tmp_path / "epochs"), "training.max_steps": None, "training.num_epochs": 1}
-    epoch = in_driver.train(settings, by_epochs)
+    epoch = in_process.train(settings, by_epochs)
     steps = read_steps(tmp_path / "epochs")
     assert steps == read_steps(run)[: epoch.steps]
     assert sorted(Counter(row for step in steps for row in step).values()) == [1] * NUM_ROWS
@@ -131,7 +131,7 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
     settings |= {"cluster.cpus_per_worker": 1, "checkpoint": {"interval_steps": 28, "keep_last": 9}}
     settings |= {"training.global_batch_size": 12, "data.max_seq_len": 32}
     with raylm.connect(num_cpus=5):
-        result = in_driver.train(settings)
+        result = in_process.train(settings)
         assert (result.data["num_windows"], result.data["used"]) == (4, 200)
         expected = read_steps(tmp_path / "run")
         assert len(expected) == NUM_STEPS
@@ -151,7 +151,7 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
             deleted.unlink()
             damaged.write_bytes(damaged.read_bytes()[:-40] + bytes(40))
         shutil.rmtree(tmp_path / f"run/checkpoints/step-{NUM_STEPS:08d}")
-        in_driver.train(settings, {"training.resume": "auto"})
+        in_process.train(settings, {"training.resume": "auto"})
     assert read_steps(tmp_path / "run") == expected
     assert [line["train/loss"] for line in read_metrics(tmp_path / "run")] == pytest.approx(losses, rel=1e-3)
 
@@ -169,7 +169,7 @@ def test_training_starts_before_the_later_windows_are_tokenized(
     ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
 ) -> None:
     write_mix(tmp_path, 10 * NUM_ROWS)
-    result = in_driver.train(settings, {"training.max_steps": 12}, callbacks=[CountTokenized()])
+    result = in_process.train(settings, {"training.max_steps": 12}, callbacks=[CountTokenized()])
     num_pieces = len(json.loads((tmp_path / "run/pieces.json").read_text())["pieces"])
     pieces_per_window = num_pieces / result.data["num_windows"] + 2  # a window shares a piece of each dataset
     assert result.data["num_windows"] > 30

@@ -15,7 +15,7 @@ from raylm.errors import ModelError
 from raylm.models.export.save import export_model
 from raylm.models.load import load_model
 from raylm.models.tokenizer import load_tokenizer
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
 from tests.tiny import build_tiny_model
 

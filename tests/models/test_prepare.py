@@ -17,7 +17,7 @@ from raylm.models.load import load_model
 from raylm.models.prepare import compile_blocks, prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.training.method_checks import check_compiler
+from raylm.training.checks.method import check_compiler
 from tests.published import build_published
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model

@@ -13,7 +13,7 @@ from raylm.data.batching.batch import collate, make_empty_batch
 from raylm.errors import ConfigError
 from raylm.objectives.module import LossModule
 from raylm.runs.metrics import list_run_metrics
-from raylm.training.model_checks import check_models
+from raylm.training.checks.models import check_models
 from tests.gradient_faults import AGREE, record_messages
 from tests.models.experts.test_routers import SETTINGS
 from tests.models.test_families import BATCH, IDS, _model

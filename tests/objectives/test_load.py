@@ -15,7 +15,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
 from raylm.rollouts.rewards import ModelScorer, RolloutGroup
-from raylm.training.checks import check_run
+from raylm.training.checks.run import check_run
 from tests.conftest import PAIRS
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process

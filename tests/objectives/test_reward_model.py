@@ -24,7 +24,7 @@ from raylm.objectives.reward_model import RewardModelObjective, compute_sequence
 from raylm.runs.checkpoints.layout import list_checkpoints, open_state, read_meta
 from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.export import export_checkpoint
 from raylm.training.resolve import resolve
 from tests.tiny import CHATML

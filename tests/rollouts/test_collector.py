@@ -39,9 +39,10 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
-from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.job import WorkerJob
 from raylm.training.run_length import plan_order
-from raylm.training.worker.main import run_worker
+from raylm.training.worker.main import train_worker
+from tests.given_data import GivenData
 from tests.training.support import CPU, make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -277,7 +278,7 @@ def test_a_longer_run_adds_the_missing_steps_to_a_generation_batch(
         config = online_config(tiny_model_dir, tmp_path, functions, *settings)
         collector, _ = make_collector(config)
         job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
-        run_worker(job, WorkerData(rollouts=lambda collector=collector: collector), CPU, rank=0, world_size=1)
+        train_worker(job, GivenData(rollouts=lambda collector=collector: collector), CPU, rank=0, world_size=1)
         steps = feather.read_table(folder / "batch-000001.feather")["step"].to_pylist()
         assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
 
@@ -308,7 +309,7 @@ def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, An
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
     job = WorkerJob(config, run, 2, (4,), {"setting": 1}, find_newest_checkpoint(run.checkpoints))
-    assert run_worker(job, WorkerData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
+    assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
 
 

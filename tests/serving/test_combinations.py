@@ -28,7 +28,7 @@ from examples.vision.tiny import COLORS
 from raylm.data.formats.images import as_data_url
 from raylm.engines.vllm_engine import cpu_lacks
 from raylm.utils.cluster import connect_to_ray
-from tests import in_driver
+from tests import in_process
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
 from tests.tiny import build_tiny_model
@@ -103,7 +103,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
         "optimizer.learning_rate": 5e-3,
         "metrics.report_to": [],
     }
-    in_driver.train(config)
+    in_process.train(config)
 
 
 @pytest.fixture(scope="module")

@@ -26,10 +26,11 @@ from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.training.fingerprint import compute_settings_fingerprint
-from raylm.training.job import Report, WorkerData, WorkerJob
+from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
-from raylm.training.worker.main import run_worker
+from raylm.training.worker.main import train_worker
+from tests.given_data import GivenData
 
 CPU = torch.device("cpu")
 ONE_PASS = "training.micro_batch_size=4"
@@ -137,7 +138,7 @@ def run_in_process(
     rollouts: Any = None,
     is_node_preempted: Callable[[], bool] = lambda: False,
     device: torch.device = CPU,
-    report: Report | None = None,
+    report: Report = lambda metrics, checkpoint: None,
     is_trial: bool = False,
     attempts: tuple[Attempt, ...] = (),
 ) -> list[dict[str, Any]]:
@@ -162,10 +163,12 @@ def run_in_process(
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
-        data = WorkerData(train, evaluation, rows.missing, rollouts, report=report)
+        data = GivenData(train, evaluation, rows.missing, rollouts)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
-            result = run_worker(job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted)
+            result = train_worker(
+                job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted, report=report
+            )
         export_trained_model(job, result)
     except Killed:
         pass

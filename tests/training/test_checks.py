@@ -5,7 +5,7 @@ import pytest
 import transformers
 
 from raylm.errors import ConfigError, ModelError
-from raylm.training.checks import check_run
+from raylm.training.checks.run import check_run
 from tests.conftest import PAIRS
 from tests.tiny import CHATML, build_tiny_model
 from tests.training.support import make_config

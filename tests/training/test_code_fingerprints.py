@@ -7,8 +7,8 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.training.checks.cluster import list_worker_inputs
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.launch.nodes import list_worker_inputs
 from tests.tiny import build_tiny_model
 
 FILES = {

@@ -9,7 +9,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.folder import read_json
 from raylm.models.weight_files import resolve_weights_folder
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.resolve import resolve
 from raylm.training.worker.conversion import convert_models

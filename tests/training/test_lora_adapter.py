@@ -15,7 +15,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.runs.run_dir import RunDir
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import make_paths_absolute, resolve
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import Rows, make_config, run_in_process

@@ -20,7 +20,7 @@ from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.structure import get_decoder_blocks
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.training.checks import check_before_start
+from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
 from raylm.weights.merge import run_merge
 from tests.conftest import PAIRS

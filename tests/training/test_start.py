@@ -1,4 +1,4 @@
-"""`start_run`: what a start records, and what it refuses. No worker starts in these tests."""
+"""What a start records, and what it refuses. No worker starts in these tests."""
 
 import json
 import os
@@ -21,11 +21,15 @@ from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
-from raylm.training.checks import check_run
+from raylm.runs.run_dir import open_run_dir
+from raylm.training.callbacks import Run
+from raylm.training.checks.run import check_run
 from raylm.training.datasets import prepare_data
-from raylm.training.job import WorkerJob
-from raylm.training.launch.ray_train import TrainData, _build_worker_data
-from raylm.training.start import start_run
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.resolve import ResolvedRun
+from raylm.training.start import begin_attempt, check_resume
+from raylm.training.worker.data import WorkerData
+from raylm.utils.locks import work_folder
 from tests.fake_hub import FakeHub
 from tests.tiny import build_tiny_model
 
@@ -41,6 +45,12 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
     file.write_text("\n".join(map(json.dumps, rows)))
 
 
+def begin(resolved: ResolvedRun) -> WorkerJob:
+    with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
+        point = check_resume(resolved, run)
+        return begin_attempt(resolved, run, point, prepare_data(resolved, run.start, scratch), Resources())
+
+
 @pytest.fixture
 def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Starts a run in the folder `run`, and ends it before its workers."""
@@ -54,8 +64,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         config = load_config(TrainConfig, base)
         for overrides in changes:
             config = load_config(TrainConfig, config, overrides)
-        with start_run(check_run(config)) as started:
-            return started.job
+        return begin(check_run(config))
 
     return start
 
@@ -272,20 +281,16 @@ def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(s
         start(settings, {"rollout.replay": "run", "run.dir": "again"})
 
 
-def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(
-    start: Start, ray_cluster: Any
-) -> None:
+def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(start: Start) -> None:
     """An epoch has 4 steps, so the generation batch of the steps 4 to 6 begins in the first epoch."""
     settings = {"rollout.steps_per_generation": 3, "training.global_batch_size": 2, "training.max_steps": 9}
     job = start(GRPO, settings)
     prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
-    data = TrainData(ray_cluster.put((prepared.table, prepared.plan(job.config))), ray_cluster.put((None, None)))
+    data = WorkerData(prepared.table, prepared.order)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
-        worker_data = _build_worker_data(job, data, rank=0, world_size=1)
-        assert worker_data.rollouts
-        worker_data.rollouts()._steps.get_batch(8, 0, 2)
-    assert [worker_data.find_window_start(step)[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
+        data.start_collector(Run(job, None))._steps.get_batch(8, 0, 2)
+    assert [data.find_window_start(Run(job, None, step=step))[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
 
 
 def test_a_changed_piece_is_named_on_another_machine(
@@ -326,9 +331,9 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     settings = {"model.path": str(tiny_model_dir), "data.train": "*.jsonl", "data.max_seq_len": 64}
     resolved = check_run(load_config(TrainConfig, settings))
     write_rows(tmp_path / "a.jsonl", "late")
-    with start_run(resolved) as started:
-        assert started.data.prepared.report.used == 16
-    assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
+    job = begin(resolved)
+    assert json.loads((job.run.path / "data.json").read_text())["used"] == 16
+    assert [Path(path).name for path in read_attempts(job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
 
 
 def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub, tmp_path: Path) -> None:

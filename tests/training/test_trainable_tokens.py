@@ -20,7 +20,7 @@ from raylm.errors import ModelError
 from raylm.models.load import load_model
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.training.run import run_training
+from tests.in_process import train
 from tests.tiny import build_tiny_model
 from tests.training.support import (
     ONE_PASS,
@@ -189,7 +189,7 @@ def test_a_model_without_new_tokens_is_refused_before_anything_starts(tiny_model
     data.write_text('{"type": "text_only", "instances": [{"text": "hello"}]}')
     config = _config(tiny_model_dir, tmp_path / "run", "trainable_tokens", f"data.train={data}")
     with pytest.raises(ModelError, match=r"has no new tokens\. Add some with raylm vocab extend"):
-        run_training(config)
+        train(config)
 
 
 def test_an_output_layer_with_a_bias_is_refused() -> None:

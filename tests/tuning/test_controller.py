@@ -20,7 +20,7 @@ from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.trackers import uploader
-from raylm.training.launch.nodes import Resources
+from raylm.training.job import Resources
 from raylm.tuning.controller import SweepController, TrialPlan
 from raylm.tuning.journal import Journal, SweepState, TrialReport, read_journal
 from raylm.tuning.progress import SweepProgress

@@ -8,7 +8,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
-from raylm.training.launch.nodes import Resources
+from raylm.training.job import Resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.utils.placement import NODE_GROUP, Node
 

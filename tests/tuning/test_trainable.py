@@ -19,8 +19,7 @@ from raylm.errors import TrainingError
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.control import PAUSE_FILE
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import WorkerResult
-from raylm.training.launch.nodes import Resources
+from raylm.training.job import Resources, WorkerResult
 from raylm.tuning.controller import TrialPlan
 from raylm.tuning.journal import TrialReport
 from raylm.tuning.trainable import RunningTrial
@@ -35,11 +34,11 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Runn
         resolved: Any = SimpleNamespace(config=load_config(TrainConfig, settings))
         lengths = np.full(9, 10)
         order = plan_run(lengths, PackingOptions(10, False, False, 0), num_epochs=1, global_batch_size=1)
-        data = SimpleNamespace(order=order, prepared=SimpleNamespace(table=SimpleNamespace(lengths=lengths)))
-        started = SimpleNamespace(job=SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9), data=data)
-        started.job.run.path.mkdir(exist_ok=True)
-        monkeypatch.setattr("raylm.tuning.trainable.start_run", lambda *_, **__: nullcontext(started))
-        monkeypatch.setattr("raylm.tuning.trainable.run_workers", lambda _: train() or WorkerResult(9, None))
+        data = SimpleNamespace(order=order, table=SimpleNamespace(lengths=lengths))
+        job = SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9)
+        job.run.path.mkdir(exist_ok=True)
+        monkeypatch.setattr("raylm.tuning.trainable.begin_trial", lambda *_: nullcontext((job, data)))
+        monkeypatch.setattr("raylm.tuning.trainable.train_trial", lambda *_: train() or WorkerResult(9, None))
         return RunningTrial(TrialPlan(0, resolved, "eval/loss", interval, 0, Resources(1, 1, False)), {})
 
     return begin

@@ -6,7 +6,7 @@ Only the signatures of all rows are kept. The text of a row is read again if it 
 import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import chain, groupby
 from pathlib import Path
@@ -24,7 +24,7 @@ from raylm.data.sources.raw_tables import make_row_keys
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
-from raylm.utils.cluster import connect_to_ray
+from raylm.utils.cluster import connect_when_needed
 
 _SIGNED = np.dtype([("key", "<i8"), ("digest", "<u8"), ("signature", "u1", SIGNATURE_BYTES)])
 _SAMPLE_PIECES = 16
@@ -60,22 +60,19 @@ def open_texts(
 
     address: of the Ray cluster, which only large data need.
     """
-    with ExitStack() as stack:
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raylm-rows-")))
-        yield DatasetTexts(PieceSource(tuple(files), config, scratch), stack, address)
+    with (
+        tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
+        connect_when_needed(address, num_cpus=os.cpu_count() or 1),
+    ):
+        yield DatasetTexts(PieceSource(tuple(files), config, Path(scratch)))
 
 
 class DatasetTexts:
     """The rows of some datasets, without the malformed ones. All methods raise DataError if a file has changed."""
 
-    def __init__(self, source: PieceSource, stack: ExitStack, address: str | None) -> None:
-        """stack: keeps the connection to Ray, if one is needed."""
+    def __init__(self, source: PieceSource) -> None:
         self._source = source
-        self._stack = stack
-        self._address = address
         self.files = source.files
-        if source.needs_ray():
-            self._connect()
         self.pieces = source.list_pieces()
 
     def read_samples(self) -> list[list[RowText]]:
@@ -113,7 +110,6 @@ class DatasetTexts:
 
         if is_small(self.pieces, _PIECES_WITHOUT_RAY * source.config.piece_bytes):
             return chain.from_iterable(map(sign_piece, source.read_pieces(self.pieces)))
-        self._connect()
         dataset = (
             from_values(group_reads(self.pieces))
             .flat_map(as_stage(source.read_pieces), **place_reads(is_local=source.is_local(self.pieces)))
@@ -130,9 +126,6 @@ class DatasetTexts:
             for key, raw in zip(keys, _list_raw_rows(table), strict=True)
         )
         return [row for row in rows if row]
-
-    def _connect(self) -> None:
-        self._stack.enter_context(connect_to_ray(self._address, num_cpus=os.cpu_count() or 1))
 
 
 def _sign_piece(

@@ -92,7 +92,7 @@ class PieceSource:
     scratch: Path
 
     def list_pieces(self) -> list[DataPiece]:
-        """Returns the pieces of all files, in order. See `needs_ray`. Raises DataError."""
+        """Returns the pieces of all files, in order. Large files need Ray. Raises DataError."""
         groups = self._group_files()
         with ThreadPoolExecutor(READ_THREADS) as threads:
             plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
@@ -117,10 +117,6 @@ class PieceSource:
             if cost > 1:
                 return False
         return True
-
-    def needs_ray(self) -> bool:
-        """Returns whether `list_pieces` would start tasks of Ray Data."""
-        return _needs_ray([task for group in self._group_files() for task in self._plan_group(group).tasks])
 
     def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
         """Yields the contents of pieces, given in file order. Raises DataError if a file can't be read or has

@@ -41,6 +41,7 @@ from raylm.data.tokenization.piece_tokenizer import (
 from raylm.data.tokenization.report import CONTENT_COLUMNS, DataReport, make_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
+from raylm.utils.cluster import require_ray
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -253,6 +254,7 @@ class WindowReader:
 
     @cached_property
     def _settings(self) -> "ObjectRef[TokenizerSettings]":
+        require_ray()
         import ray
 
         return ray.put(self._dataset.settings)

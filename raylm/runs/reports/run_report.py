@@ -22,16 +22,14 @@ from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.pages.render import render, write_report
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import JsonlTail, read_events, read_metrics
+from raylm.runs.metrics import STARTING, JsonlTail, read_events, read_metrics
 from raylm.runs.reports.curves import build_panels, read_series
 from raylm.runs.reports.explain import extract_prompt_text
 from raylm.runs.reports.overview import LAST_PHASES, read_overview
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
-from raylm.utils.cluster import CONNECTING_TO_RAY, STARTING_RAY
 from raylm.utils.formatting import format_duration
 
-FIRST_PHASES = (STARTING_RAY, CONNECTING_TO_RAY)
 _MAX_EVALUATIONS = 50
 _MAX_WARNINGS = 50
 
@@ -114,10 +112,10 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
     """Returns the wall time of each phase, summed over all attempts. The time between two attempts is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
-    phase = STARTING_RAY
+    phase = STARTING
     for line, following in pairwise(lines):
         phase = re.sub(r"^rollouts \d+ of \d+$", "generating rollouts", line.get("phase", phase))
-        if phase not in LAST_PHASES and following.get("phase") not in FIRST_PHASES:
+        if phase not in LAST_PHASES and following.get("phase") != STARTING:
             seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
     return seconds
 

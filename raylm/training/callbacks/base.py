@@ -36,7 +36,7 @@ class Callback:
     """
 
     def check(self, config: TrainConfig) -> None:
-        """Called before the run starts, for callbacks of `training.callbacks`. Can raise a RaylmError."""
+        """Called on the driver before the run starts. Can raise a RaylmError."""
 
     def start(self, run: "Run") -> None:
         """Called once before the first step. A resumed run has already loaded the weights of its checkpoint."""

@@ -3,6 +3,8 @@
 import contextlib
 import secrets
 import time
+from collections.abc import Callable
+from pathlib import Path
 
 import torch
 
@@ -14,7 +16,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.job import WorkerData
+from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
@@ -24,7 +26,8 @@ MAX_UNSAVED_S = 1800.0
 class Checkpoints(Callback):
     """Requests checkpoints at intervals, and writes those that any callback requests."""
 
-    def __init__(self, data: WorkerData) -> None:
+    def __init__(self, data: WorkerData, send: Callable[[Path], None] | None = None) -> None:
+        self._send = send
         self._data = data
 
     def start(self, run: Run) -> None:
@@ -59,7 +62,7 @@ class Checkpoints(Callback):
             keep_last=config.keep_last,
             keep_best=config.keep_best,
             mirror=Mirror(config.mirror, job.run.checkpoints) if config.mirror else None,
-            send=self._data.send,
+            send=self._send,
             step_file=job.run.saved_step,
         )
         if run.is_over:  # all steps are done, but the last checkpoint may be missing in the mirror
@@ -103,7 +106,7 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=tuple(self._data.find_window_start(run.step)),
+            window_start=self._data.find_window_start(run),
         )
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:

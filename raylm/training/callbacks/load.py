@@ -1,10 +1,14 @@
-"""Loads and checks callbacks of users: those of `training.callbacks` and of `raylm.train(callbacks=…)`."""
+"""Loads the user's callbacks from `training.callbacks`."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.data.sources.objects import LoadedConfig
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
-from raylm.utils.imports import Pickled, load_function, pickle_for_workers
+from raylm.utils.imports import load_function
 
 
 def load_callback(name: str) -> Callback:
@@ -22,12 +26,9 @@ def load_callback(name: str) -> Callback:
         ) from error
 
 
-def pickle_callbacks(callbacks: Sequence[Callback]) -> tuple[Pickled, ...]:
-    """Returns copies of callbacks for the workers. Raises ConfigError if an object is not a callback or cannot be
-    pickled."""
-    copies = []
-    for callback in callbacks:
-        if not isinstance(callback, Callback):
-            raise ConfigError("callbacks", f"{callback!r} is not an object of raylm.training.callbacks.Callback.")
-        copies.append(pickle_for_workers(callback, "callbacks", remedy="Create such values in its method `start`."))
-    return tuple(copies)
+def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callback]) -> LoadedConfig[TrainConfig]:
+    """Appends the callbacks of `raylm.train(callbacks=…)` to `training.callbacks`. Raises ConfigError."""
+    if not callbacks:
+        return loaded
+    overrides = {"training.callbacks": [*loaded.config.training.callbacks, *callbacks]}
+    return replace(loaded, config=load_config(TrainConfig, loaded.config, overrides))

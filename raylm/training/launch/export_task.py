@@ -46,12 +46,12 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     Returns None if `export.enabled` is false or the user has stopped the run. If the export fails, marks the run as
     failed and raises the error.
     """
-    if not job.config.export.enabled or result.stopped == REQUESTED:
+    if not job.config.export.enabled or job.replay or result.stopped == REQUESTED:
         return None
     from raylm.training.export import select_checkpoint  # imports PyTorch
 
     EventsWriter(job.run.path).write(EXPORTING)
-    try:
+    with record_failure(job.run):
         if job.run.uri:  # `raylm export` needs the settings and attempts if this export fails
             copy_results(job.run.path, job.run.uri, pattern="*")
         _check_base_is_unchanged(job)
@@ -61,9 +61,6 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         start_step = job.attempts[-1].first_step if job.attempts else 0
         is_older = checkpoint != job.start_from and parse_checkpoint_step(checkpoint) < start_step
         return run_export(job.config, job.run, checkpoint, check_digests=is_older, node_id=result.node_id)
-    except Exception as error:
-        record_failure(job.run, error)
-        raise
 
 
 def run_export(

@@ -6,8 +6,10 @@ A restart helps after a lost process, device or connection. Any other error woul
 
 import errno
 import re
-from collections.abc import Iterable
-from contextlib import suppress
+import socket
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError, RunDirError, first_line
@@ -26,6 +28,19 @@ _PEER_OR_DEVICE = re.compile(
 )
 """Words in a RuntimeError of torch after a lost process, connection or device. Other errors would occur again, such as
 wrong shapes, tensors on different devices, or a GPU for which there are no kernels."""
+
+
+@contextmanager
+def explain_worker_errors(job: WorkerJob, *, rank: int) -> Iterator[None]:
+    """Adds the rank, and a remedy if there is one, to an error that a worker raises."""
+    where = f"rank {rank} on {socket.gethostname()}"
+    try:
+        yield
+    except Exception as error:
+        explained = explain_error(error, job, where=where)
+        if explained is error:
+            error.add_note(f"Raised by {where}:\n{traceback.format_exc()}")  # the driver does not get the traceback
+        raise explained from None
 
 
 def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
@@ -57,11 +72,16 @@ def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where
     return error
 
 
-def record_failure(run: RunDir, error: Exception) -> None:
-    """Writes the error that ended a run into its directory, for `raylm runs`, the report and the web UI."""
-    message = str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
-    with suppress(OSError):  # the disk may be full
-        run.failure.write_text(message)
+@contextmanager
+def record_failure(run: RunDir) -> Iterator[None]:
+    """Writes an error that ends the block into the run directory, for `raylm runs`, the report and the web UI."""
+    try:
+        yield
+    except Exception as error:
+        message = str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
+        with suppress(OSError):  # the disk may be full
+            run.failure.write_text(message)
+        raise
 
 
 def describe_loss(error: Exception) -> str:

@@ -1,25 +1,20 @@
-"""Nodes of the Ray cluster: where the workers fit, whether they see the run directory, and their network interface."""
+"""Nodes of the Ray cluster: where the workers fit, and how they reach each other."""
 
 import logging
 import math
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from importlib import metadata
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from raylm.config.engine import count_engine_gpus
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.data.sources.files import expand_path
-from raylm.data.sources.readers import READERS
-from raylm.errors import ClusterError, RaylmError, first_line
-from raylm.runs.checkpoints.mirror import check_writable
+from raylm.errors import ClusterError, first_line
 from raylm.runs.run_dir import RunDir
-from raylm.training.code_fingerprints import list_code_files
-from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
-from raylm.utils.filesystem import ARROW_SCHEMES, get_scheme
+from raylm.training.job import Resources
+from raylm.utils.cluster import is_connected, uses_local_ray
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import (
     Demand,
@@ -45,41 +40,11 @@ _PORTS: list[socket.socket] = []
 """Sockets of `open_port`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Resources:
-    """Resources of the workers. num_workers: a number, or the minimum and maximum of an elastic run."""
-
-    num_workers: int | tuple[int, int]
-    cpus_per_worker: int
-    use_gpu: bool
-    gpus_per_worker: float = 1.0
-    """GPUs of each worker if use_gpu is set. A fraction lets several runs share a GPU."""
-    engine_gpu_share: float = 1.0
-    """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
-    threads: int | None = None
-    """CPU threads of each worker. Default: the CPUs of the node divided by its workers."""
-    shares_nodes: bool = False
-    """Whether other runs start on the same nodes at the same time, as the trials of a sweep do."""
-
-    @property
-    def per_worker(self) -> dict[str, float]:
-        """CPUs and GPUs of a worker, by Ray's names."""
-        if self.use_gpu:
-            return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
-        return {"CPU": self.cpus_per_worker}
-
-    def compute_host_share(self, node: Mapping[str, float]) -> float:
-        """Returns the fraction of a node's host memory that a worker may use. If runs share the node, that's the
-        worker's fraction of its GPUs, or of its CPUs in a run without GPUs."""
-        if not self.shares_nodes:
-            return 1.0
-        name = "GPU" if self.use_gpu else "CPU"
-        return self.per_worker[name] / node[name]
-
-
-def find_resources(config: TrainConfig, run: RunDir) -> Resources:
-    """Plans the resources of the workers on the connected cluster. Raises ClusterError if they do not fit, or if their
-    nodes do not see the run directory."""
+def find_resources(config: TrainConfig) -> Resources:
+    """Plans the workers' resources on the connected cluster. Without Ray, this process is the only worker. Raises
+    ClusterError if the workers don't fit."""
+    if not is_connected():
+        return Resources()
     nodes = list_nodes()
     resources = plan_resources(config, nodes)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
@@ -89,87 +54,7 @@ def find_resources(config: TrainConfig, run: RunDir) -> Resources:
     if gpus and config.rollout:
         owner = "GPUs of their own" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
         logger.info("%s get %s", format_count(config.rollout.num_engines, "engine"), owner)
-    used = {node.id for node in config.cluster.placement.select(nodes) if node.count_slots(resources.per_worker)}
-    for demand in list_rollout_demands(config, resources):
-        if demand.placement.selects_nodes:
-            used |= {node.id for node in demand.placement.select(nodes) if node.count_slots(demand.resources)}
-    hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in used}
-    check_nodes(config, hosts)
-    # Nodes that join later are checked by their workers.
-    if not run.uri:
-        unshared = find_missing([str(run.attempt_marker)], hosts, os.W_OK)
-        if unshared:
-            raise make_unshared_error(run, unshared[str(run.attempt_marker)])
-    if missing := find_missing(list_worker_inputs(config), hosts):
-        file, hostnames = next(iter(missing.items()))
-        remedy = "Copy it to a folder that all nodes share."
-        raise ClusterError(file, f"does not exist on {join_names(hostnames)}, or cannot be read there.", remedy)
     return resources
-
-
-def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
-    """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
-    mirror = config.checkpoint.mirror or ""
-    sources = (*config.data.train, *config.data.eval)
-    urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
-    variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
-
-    def list_versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
-        packages = ((package.name, package.version.partition("+")[0]) for package in metadata.distributions())
-        return {f"{name} {version}" for name, version in packages if name in ("raylm", "torch", "ray")}
-
-    def describe_storage_problem() -> str:
-        try:
-            if get_scheme(mirror):
-                check_writable(mirror)
-            for url in urls:
-                expand_path(url, tuple(READERS), "data.train")
-        except RaylmError as error:
-            missing = join_names([name for name in variables if name not in os.environ]) or "none"
-            return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."
-        return ""
-
-    driver_versions = list_versions()
-    nodes = call_on_nodes(hosts, list_versions).items()
-    mismatches = [
-        f"{hosts[node]} has {join_names(sorted(node_versions))}"
-        for node, node_versions in nodes
-        if node_versions - driver_versions
-    ]
-    if mismatches:
-        problem = f"the driver has {join_names(sorted(driver_versions))}."
-        raise ClusterError("; ".join(mismatches), problem, "Use the same versions.")
-    if not get_scheme(mirror) and not urls:
-        return
-    for node, problem in call_on_nodes(hosts, describe_storage_problem).items():
-        if problem:
-            raise ClusterError(hosts[node], problem, "Set the credentials where Ray is started on each node.")
-
-
-def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.R_OK) -> dict[str, list[str]]:
-    """Returns the files that some nodes cannot read, with the names of these nodes. hosts: name of each node by id.
-    mode: os.W_OK if they must be able to write them."""
-    missing = call_on_nodes(hosts, lambda: [file for file in files if not os.access(file, mode)])
-    names = {file: sorted(hosts[node] for node, absent in missing.items() if file in absent) for file in files}
-    return {file: hostnames for file, hostnames in names.items() if hostnames}
-
-
-def list_worker_inputs(config: TrainConfig) -> list[str]:
-    """Returns the local files and folders that a training reads on all nodes. Small datasets are read by the driver."""
-    sources = []
-    for datasets in (config.data.train, config.data.eval):
-        paths = [source.path for source in datasets]
-        is_small = all(map(os.path.isfile, paths)) and sum(map(os.path.getsize, paths)) <= config.data.piece_bytes
-        if not is_small:
-            sources += paths
-    rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
-    recorded_rollouts = config.rollout.replay if config.rollout else None
-    models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
-    code = map(str, list_code_files(config))
-    template = config.data.template if os.path.isfile(config.data.template) else None  # for the export
-    names = [*models, config.training.resume, recorded_rollouts, *sources, *code, template]
-    paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
-    return [path for path in paths if os.path.exists(path)]  # others are URLs, hub ids or patterns
 
 
 def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:

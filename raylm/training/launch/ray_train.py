@@ -1,31 +1,34 @@
-"""Runs training/worker/main.py on Ray Train. Only this file and ray_reports.py import Ray Train."""
+"""Launches the worker function on Ray Train: the pieces that training/run.py passes to `TorchTrainer`."""
 
 import contextlib
-import itertools
 import os
 import socket
 import time
-import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, TrainingError, first_line
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, remove_checkpoint
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints, read_meta, remove_checkpoint
 from raylm.runs.checkpoints.mirror import fetch_checkpoint, find_newest_in_mirror, is_copy
 from raylm.runs.control import STOP_FILE
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.metrics import METRICS_FILE, EventsWriter, read_latest_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
-from raylm.training.job import WorkerData, WorkerJob, WorkerResult
-from raylm.training.launch.failures import describe_loss, explain_error, find_lasting_error, record_failure
+from raylm.training.job import Resources, WorkerJob, WorkerResult
+from raylm.training.launch.failures import (
+    describe_loss,
+    explain_error,
+    explain_worker_errors,
+    find_lasting_error,
+    record_failure,
+)
 from raylm.training.launch.file_sync import send_files_to, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
-    Resources,
     check_connections,
     choose_interface,
     count_cpus,
@@ -33,33 +36,30 @@ from raylm.training.launch.nodes import (
     make_unshared_error,
     open_port,
     read_node_resources,
+    wait_for_results,
 )
 from raylm.training.launch.ray_reports import report_to_ray_train
+from raylm.training.launch.startup import import_model_code
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
 from raylm.utils.placement import describe_resources
 from raylm.utils.ray_internals import (
-    has_started_ray,
     is_preempted,
+    keep_sigint_handler,
     limit_elastic_workers,
     make_controller_callback,
     make_torch_config,
-    make_trainer_class,
     remove_placement_group_by_id,
 )
 
 if TYPE_CHECKING:
-    import numpy as np
-    from ray import ObjectRef
     from ray.actor import ActorHandle
-    from ray.train import UserCallback
+    from ray.train import Result, UserCallback
     from ray.train.torch import TorchConfig, TorchTrainer
 
-    from raylm.data.batching.batch import PackedBatch
-    from raylm.data.batching.reader import BatchIndices, FetchWindow
-    from raylm.rollouts.collector import RolloutCollector
+    from raylm.training.worker.data import WorkerData
 
 _FETCH_TIMEOUT_S = 3600.0
 _SHORT_WAIT_S = 10.0
@@ -69,91 +69,128 @@ _CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
 
 
 @dataclass(frozen=True, slots=True)
-class TrainData:
-    """The data of all workers.
-
-    rows: reference to the first window and the order of the run.
-    evaluation: reference to `PreparedData.evaluation` and `PreparedData.prompts`.
-    fetch_window: returns the later windows, if the run needs any (training/feeder.py).
-    driver: actor that receives the files of nodes without a shared folder (file_sync.py).
-    """
-
-    rows: "ObjectRef"
-    evaluation: "ObjectRef"
-    fetch_window: "FetchWindow | None" = None
-    resources: Resources = field(default_factory=lambda: Resources(1, 1, False))
-    driver: "ActorHandle | None" = None
-
-
-@dataclass(frozen=True, slots=True)
 class _WorkerStart:
     """What a worker gets from rank 0.
 
     checkpoint: the checkpoint to start from.
-    send: see `WorkerData.send`.
+    send: see `train_worker`.
     """
 
     checkpoint: Path | None
     send: Callable[[Path], None] | None = None
 
 
-def fit(job: WorkerJob, data: TrainData, resources: Resources, *, may_use_driver: bool = False) -> WorkerResult:
-    """Runs a job on Ray Train. If a worker is lost, all workers restart from the newest complete checkpoint.
+def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
+    """Runs in each Ray Train worker, and calls `train_worker` with its rank and device. After a lost worker, Ray Train
+    calls it again on all ranks, which continue from the newest complete checkpoint."""
+    import ray.train
+    import torch
 
-    may_use_driver: whether a single worker without a GPU may run in this process, if raylm has started Ray for it. Ray
-    Train's own processes would take half of the time until the first step. Only the command line sets it: a worker
-    seeds the random generators of its process, and ends the process if a step hangs. Raises the error that ended the
-    workers, or TrainingError.
-    """
+    job: WorkerJob = train_loop_config["job"]
+    context = ray.train.get_context()
+    rank = context.get_world_rank()
+    world_size = context.get_world_size()
+    group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
+    if group:
+        job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
+    with (
+        explain_worker_errors(job, rank=rank),
+        _share_files(job, train_loop_config["driver"]),
+        log_to_events(job.run.path, rank=rank, is_driver=False),
+    ):
+        import_model_code(job.config, owns_process=True)
+        from raylm.training.worker.main import train_worker
+        from raylm.utils.device import keep_freed_memory
+
+        if job.resources.use_gpu:
+            device = ray.train.torch.get_device()
+        else:
+            device = torch.device("cpu")
+            keep_freed_memory()
+        cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
+        torch.set_num_threads(job.resources.threads or cpus_per_rank)
+        start = _agree_on_start(job, rank=rank, world_size=world_size)
+        result = train_worker(
+            replace(job, start_from=start.checkpoint),
+            ray.get(train_loop_config["data"]),
+            device,
+            rank=rank,
+            world_size=world_size,
+            is_node_preempted=is_preempted,
+            host_share=job.resources.compute_host_share(read_node_resources()),
+            report=partial(report_to_ray_train, job.run),
+            send=start.send,
+        )
+    return replace(result, node_id=ray.get_runtime_context().get_node_id())
+
+
+def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
+    """Returns `TorchTrainer`'s keyword arguments for a job."""
+    import ray
     from ray import train
 
-    config = job.config
-    placement = config.cluster.placement
-    if job.run.uri:
-        data = replace(data, driver=start_receiver(job.run))
-    runs_here = may_use_driver and uses_local_ray() and not resources.use_gpu and config.strategy == "single"
-    if runs_here:
-        scaling_config = train.ScalingConfig(num_workers=0)  # Ray's local mode
-    else:
-        scaling_config = train.ScalingConfig(
-            num_workers=resources.num_workers,
-            use_gpu=resources.use_gpu,
-            resources_per_worker={**resources.per_worker, **placement.resources},
+    cluster = job.config.cluster
+    placement = cluster.placement
+    driver = start_receiver(job.run) if job.run.uri else None
+    return {
+        "train_loop_config": {"job": job, "data": ray.put(data), "driver": driver},
+        "scaling_config": train.ScalingConfig(
+            num_workers=job.resources.num_workers,
+            use_gpu=job.resources.use_gpu,
+            resources_per_worker={**job.resources.per_worker, **placement.resources},
             accelerator_type=placement.accelerator_type,
             label_selector=dict(placement.label_selector) or None,
             placement_strategy=placement.strategy,
-            elastic_resize_monitor_interval_s=config.cluster.resize_interval_s,
-        )
-    trainer_class = _build_trainer_class()
-    trainer = trainer_class(
-        _run_train_worker,
-        train_loop_config={"job": job, "data": replace(data, resources=resources), "in_driver": runs_here},
-        scaling_config=scaling_config,
-        torch_config=_configure_process_group(config, resources),
-        run_config=train.RunConfig(
+            elastic_resize_monitor_interval_s=cluster.resize_interval_s,
+        ),
+        "torch_config": _configure_process_group(job.config, job.resources),
+        "run_config": train.RunConfig(
             name=f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
-            failure_config=train.FailureConfig(max_failures=config.cluster.max_failures),
-            callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job, resources).update)],
+            failure_config=train.FailureConfig(max_failures=cluster.max_failures),
+            logging_config=train.LoggingConfig(log_level="WARNING"),
+            callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job).update)],
         ),
-    )
-    if config.cluster.is_elastic and not runs_here:
-        limit_elastic_workers(trainer, partial(limit_workers, placement, resources))
-    try:
-        with set_default_variables(_CONTROLLER_ENVIRONMENT):
-            result = trainer.fit().return_value  # of rank 0; None if a worker has failed
-        if result is None:
-            raise TrainingError(
-                str(job.run.path),
-                "Ray Train ended the workers before they finished.",
-                "Continue with training.resume=auto.",
-            )
-        return result
-    except Exception as error:
-        cause = _find_cause(error, job)
-        record_failure(job.run, cause)
-        raise cause from None
+    }
+
+
+@contextlib.contextmanager
+def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
+    """Wraps `trainer.fit()`. Ctrl-C stops with a checkpoint instead of aborting, and an elastic run counts only its own
+    nodes. If training fails, marks the run as failed and raises the worker's own error."""
+    keep_sigint_handler(trainer)
+    if job.config.cluster.is_elastic:
+        limit_elastic_workers(trainer, partial(limit_workers, job.config.cluster.placement, job.resources))
+    with record_failure(job.run), set_default_variables(_CONTROLLER_ENVIRONMENT):
+        try:
+            yield
+        except Exception as error:
+            raise _find_cause(error, job) from None
+
+
+def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
+    """Returns rank 0's result, once this machine sees the files that the workers wrote. Raises RaylmError."""
+    result: WorkerResult | None = fitted.return_value
+    if result is None:
+        problem = "Ray Train ended the workers before they finished."
+        raise TrainingError(str(job.run.path), problem, "Continue with training.resume=auto.")
+    wait_for_results(job.run, partial(_find_missing_result, job, result))
+    return result
+
+
+def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
+    """Returns the first result that this machine does not see, or None. The storage of `run.uri` is checked by the
+    workers, which raise an error if they cannot write there."""
+    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
+    saves = job.replay is None or job.replay.saves
+    if saves and not job.run.uri and (newest is None or read_meta(newest).step < result.steps):
+        return f"the checkpoint of step {result.steps}"
+    first_step = job.attempts[-1].first_step if job.attempts else 0
+    has_new_steps = result.steps > first_step
+    if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
+        return f"the last line of {METRICS_FILE}"
+    return None
 
 
 def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
@@ -177,7 +214,8 @@ class _StartTimeout:
     """Reports which resources a run waits for, and ends it after `cluster.start_timeout_s`. By default, Ray Train waits
     forever. Runs in Ray Train's controller."""
 
-    def __init__(self, job: WorkerJob, resources: Resources) -> None:
+    def __init__(self, job: WorkerJob) -> None:
+        resources = job.resources
         cluster = job.config.cluster
         self._needed = (
             f"{format_count(cluster.min_workers, 'worker')} with {describe_resources(resources.per_worker)} each"
@@ -236,19 +274,6 @@ def _check_worker_gpu() -> None:
     check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
 
 
-def _build_trainer_class() -> "type[TorchTrainer]":
-    """Returns Ray Train's trainer without two actors that raylm does not need. On two cores, they add 4 s to each run.
-
-    DatasetsCallback starts an actor that splits datasets; each worker of raylm reads its own micro-batches.
-    PlacementGroupCleanerCallback starts one that asks Ray's state API for dead controllers. A local Ray has no state
-    API, so `free_placement_group` is used. A Ray that the user's program has started ends with it.
-    """
-    unneeded = ["DatasetsCallback"]
-    if uses_local_ray() or has_started_ray():
-        unneeded.append("PlacementGroupCleanerCallback")
-    return make_trainer_class(without_callbacks=unneeded)
-
-
 def free_placement_group(run: RunDir) -> None:
     """Removes the placement group of a run on a local Ray whose process was lost. Does nothing if it is already
     removed."""
@@ -288,106 +313,6 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
     return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp_or_default.cpu_offload else "nccl"
 
 
-def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:
-    """Runs in each Ray Train worker. Passes plain values to run_worker, which does not import Ray."""
-    import ray.train
-    import torch
-
-    job: WorkerJob = settings["job"]
-    data: TrainData = settings["data"]
-    context = ray.train.get_context()
-    rank = context.get_world_rank()
-    world_size = context.get_world_size()
-    group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
-    if group:
-        job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
-    with (
-        _explain_errors(job, f"rank {rank} on {socket.gethostname()}"),
-        _share_files(job, data.driver),
-        log_to_events(job.run.path, rank=rank, is_driver=settings["in_driver"]),
-    ):
-        # Imported here, because the driver and Ray Train's controller import this file and need no model code.
-        from raylm.training.worker.main import run_worker
-        from raylm.utils.device import keep_freed_memory
-
-        if data.resources.use_gpu:
-            device = ray.train.torch.get_device()
-        else:
-            device = torch.device("cpu")
-            keep_freed_memory()
-        cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
-        torch.set_num_threads(data.resources.threads or cpus_per_rank)
-        start = _agree_on_start(job, data, rank=rank, world_size=world_size)
-        job = replace(job, start_from=start.checkpoint)
-        worker_data = _build_worker_data(job, data, rank=rank, world_size=world_size)
-        report = None if settings["in_driver"] else partial(report_to_ray_train, job.run)
-        result = run_worker(
-            job,
-            replace(worker_data, send=start.send, report=report),
-            device,
-            rank=rank,
-            world_size=world_size,
-            is_node_preempted=is_preempted,
-            host_share=data.resources.compute_host_share(read_node_resources()),
-        )
-    return replace(result, node_id=ray.get_runtime_context().get_node_id())
-
-
-def _build_worker_data(job: WorkerJob, data: TrainData, *, rank: int, world_size: int) -> WorkerData:
-    """Returns the functions that read the data of one rank."""
-    import ray
-
-    from raylm.data.batching.prefetch import BatchReader
-    from raylm.data.batching.reader import StepReader
-
-    config = job.config
-    evaluation, prompts = ray.get(data.evaluation)
-    table, order = ray.get(data.rows)
-    steps = StepReader(table, order, data.fetch_window, job.read_window_start())
-
-    def start_collector() -> "RolloutCollector":
-        """Starts the engines. Called when the model is on its device, because vLLM measures the free memory."""
-        from raylm.rollouts.collector import RolloutCollector
-        from raylm.rollouts.engine import start_engines
-
-        assert config.rollout is not None
-        engines = []
-        if prompts is not None or not config.rollout.replay:
-            engines = start_engines(
-                config,
-                use_gpu=data.resources.use_gpu,
-                gpu_fraction=data.resources.engine_gpu_share,
-                run_dir=job.run.path,
-            )
-        return RolloutCollector(config, job.run.rollouts, steps, engines, prompts, attempt=job.attempt_number)
-
-    rollouts = start_collector if config.rollout and rank == 0 else None
-    if config.objective.is_online:
-        assert config.rollout is not None
-        interval = config.rollout.steps_per_generation  # a resumed run may generate the whole batch of its step
-        return WorkerData(rollouts=rollouts, find_window_start=lambda step: steps.find_start(step - step % interval))
-    reader = BatchReader(config.model)
-    micro_batch_size = config.training.micro_batch_size
-    start_step = job.read_start_step()
-
-    def read(batches: "Iterable[BatchIndices]") -> "Iterator[PackedBatch]":
-        return reader.read(itertools.islice(batches, rank, None, world_size))
-
-    def train() -> "Iterator[PackedBatch]":
-        return read(steps.iter_batches(micro_batch_size, start_step=start_step))
-
-    def evaluate() -> "Iterator[PackedBatch]":
-        return read(StepReader(*evaluation).iter_batches(micro_batch_size))
-
-    def reference(known_digests: "np.ndarray") -> "Iterator[PackedBatch]":
-        all_steps = StepReader(table, order, data.fetch_window)
-        yield from read(all_steps.iter_missing_batches(known_digests, packed_length=config.packed_length))
-        if evaluation:
-            yield from (batch for batch in evaluate() if not set(batch.digests.tolist()) <= set(known_digests.tolist()))
-
-    return WorkerData(train, evaluate if evaluation else None, reference, rollouts, find_window_start=steps.find_start)
-
-
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[None]:
     """Checks that this node sees the run directory. With results in object storage, sends its own files to the driver
     instead. Raises ClusterError."""
@@ -402,22 +327,7 @@ def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContex
     return send_small_files(job.run, driver)
 
 
-@contextlib.contextmanager
-def _explain_errors(job: WorkerJob, where: str) -> Iterator[None]:
-    """Adds the cause and the rank to an error, and raises it.
-
-    Ray Train then ends all workers immediately, even if they wait for this one in a collective.
-    """
-    try:
-        yield
-    except Exception as error:
-        explained = explain_error(error, job, where=where)
-        if explained is error:
-            error.add_note(f"Raised by {where}:\n{traceback.format_exc()}")  # the driver does not get the traceback
-        raise explained from None
-
-
-def _agree_on_start(job: WorkerJob, data: TrainData, *, rank: int, world_size: int) -> _WorkerStart:
+def _agree_on_start(job: WorkerJob, *, rank: int, world_size: int) -> _WorkerStart:
     """Returns where this worker starts.
 
     Rank 0 selects the checkpoint for all ranks, because cached directory listings can differ between nodes.

@@ -16,7 +16,7 @@ from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
 from raylm.training.auto_steps import choose_steps, describe_choice, measure_epoch
-from raylm.training.checks import check_device
+from raylm.training.checks.cluster import check_device
 from raylm.training.planning.checkpointing import Setting, advise_checkpointing
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module

@@ -13,7 +13,7 @@ from raylm.training.callbacks.base import Callback, Run, StepResult, get_step_se
 from raylm.training.step import LOWER_LEARNING_RATE, StepOutput, train_step
 
 
-def run_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequence[Callback]) -> None:
+def train_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequence[Callback]) -> None:
     """Trains from `run.step` to the last step, or until a callback stops the run.
 
     steps: this rank's micro-batches of each global batch, in order.

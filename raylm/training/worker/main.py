@@ -1,10 +1,15 @@
-"""Runs one training worker: loads the model and trains it. Does not import Ray; training/launch/ray_train.py
-calls it."""
+"""The worker function: it loads the model and trains it on one rank.
+
+It doesn't import Ray, and it doesn't know whether Ray Train (launch/ray_train.py) or a plain call
+(launch/in_process.py) started it.
+"""
 
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
@@ -34,12 +39,13 @@ from raylm.training.callbacks.metrics import Metrics
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.training.job import WorkerData, WorkerJob, WorkerResult
+from raylm.training.job import Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.registry import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.conversion import convert_models
-from raylm.training.worker.loop import run_loop
+from raylm.training.worker.data import WorkerData
+from raylm.training.worker.loop import train_loop
 from raylm.training.worker.memory import choose_experts_folder
 from raylm.training.worker.overview import log_overview
 from raylm.utils.device import avoid_fragmentation, resolve_precision
@@ -51,83 +57,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], bool]) -> Iterator[Callback]:
-    """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
-    config = run.config
-    training = run.config.training
-    module = run.strategy.module
-    read_eval_batches = data.evaluation
-    measures: list[Callable[[Run], dict[str, float]]] = []
-    if read_eval_batches:
-        measures.append(lambda run: evaluate(run, read_eval_batches(), config.data.eval_names))
-    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
-        from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
-
-        rollouts: RolloutEvaluation
-        if config.objective.is_online:
-            rollouts = Rollouts(config.rollout, data.rollouts)
-        else:
-            rollouts = RolloutEvaluation(data.rollouts)
-        yield rollouts
-        if config.data.has_evaluation and not run.job.replay:
-            measures.append(rollouts.evaluate)
-    lisa = None
-    if training.method == "lisa":
-        from raylm.training.callbacks.lisa import Lisa
-
-        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
-        yield lisa
-    if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
-        from raylm.training.callbacks.gradient_check import GradientCheck
-
-        yield GradientCheck(lisa)
-    if config.objective.spec.needs_reference:
-        from raylm.training.callbacks.reference import Reference
-
-        yield Reference(data.reference, run.job.reference_caches)
-    if config.objective.teacher:
-        from raylm.training.callbacks.teacher import Teacher
-
-        yield Teacher()
-    if config.objective.compares_online:
-        from raylm.training.callbacks.online_reference import OnlineReference
-
-        yield OnlineReference()
-    yield Checkpoints(data)  # from here on, the weights are those of the checkpoint
-    yield RowLog()
-    yield Heartbeat()
-    yield StopRequests(is_node_preempted)
-    if get_optimizer_spec(config.optimizer.name).estimates_curvature:
-        from raylm.training.callbacks.hessian import HessianEstimate
-
-        yield HessianEstimate()
-    if config.objective.name == "kto":
-        from raylm.training.callbacks.kto import KtoBaseline
-
-        yield KtoBaseline()
-    if training.ema_decay:
-        yield MovingAverage(training.ema_decay)
-    yield Metrics()
-    if measures:
-        yield Evaluation(*measures)
-    can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
-    if read_eval_batches and run.strategy.rank == 0 and can_generate:
-        from raylm.training.callbacks.completions import SampleCompletions
-
-        yield SampleCompletions(read_eval_batches)
-    yield from map(load_callback, training.callbacks)
-    if config.evaluation and not run.job.replay:
-        from raylm.training.callbacks.tasks import TaskScores
-
-        yield TaskScores()
-    yield from (callback.load() for callback in run.job.callbacks)
-    if not run.job.replay:
-        yield EarlyStopping()  # after all metrics of the step
-    if data.report:
-        yield Reports(data.report)
-
-
-def run_worker(
+def train_worker(
     job: WorkerJob,
     data: WorkerData,
     device: torch.device,
@@ -136,11 +66,15 @@ def run_worker(
     world_size: int,
     is_node_preempted: Callable[[], bool] = lambda: False,
     host_share: float = 1.0,
+    report: Report = lambda metrics, checkpoint: None,
+    send: Callable[[Path], None] | None = None,
 ) -> WorkerResult:
     """Trains on this rank, and ends with a complete checkpoint.
 
     is_node_preempted: returns whether a node of this run will be preempted soon. Called on rank 0.
     host_share: the fraction of the node's host memory that this worker may use.
+    report: tells the launcher about new metrics and checkpoints.
+    send: moves a file to rank 0's run directory, if this rank can't see it.
     """
     config = job.config
     events = EventsWriter(job.run.path) if rank == 0 else None
@@ -185,27 +119,101 @@ def run_worker(
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
         steps = group_into_steps(
-            data.train(),
+            data.read_training(run),
             micro_batches_per_step=config.micro_batches_per_step,
             start_step=run.step,
             rank=rank,
             world_size=world_size,
         )
         steps = receive_steps(run, steps)
-    callbacks = list(build_callbacks(run, data, is_node_preempted))
+    reports = Reports(report)
+    callbacks = [*build_callbacks(run, data, is_node_preempted, send), reports]
     try:
-        run_loop(run, steps, callbacks)
+        train_loop(run, steps, callbacks)
     except (UnscoredError, LateDataError):
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
     # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
-    for callback in callbacks:
-        if isinstance(callback, Reports):
-            callback.send(run)
+    reports.send(run)
     if events and run.stopped:
         write_atomically(job.run.stopped, run.stopped)
     return WorkerResult(run.step, run.stopped)
+
+
+def build_callbacks(
+    run: Run, data: WorkerData, is_node_preempted: Callable[[], bool], send: Callable[[Path], None] | None
+) -> Iterator[Callback]:
+    """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
+    config = run.config
+    training = run.config.training
+    module = run.strategy.module
+    measures: list[Callable[[Run], dict[str, float]]] = []
+    if data.evaluation:
+        measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
+    if config.rollout:  # first, so that a step whose rewards fail has changed nothing
+        from raylm.training.callbacks.rollouts import RolloutEvaluation, Rollouts
+
+        start_collector = partial(data.start_collector, run) if run.strategy.rank == 0 else None
+        rollouts: RolloutEvaluation
+        if config.objective.is_online:
+            rollouts = Rollouts(config.rollout, start_collector)
+        else:
+            rollouts = RolloutEvaluation(start_collector)
+        yield rollouts
+        if config.data.has_evaluation and not run.job.replay:
+            measures.append(rollouts.evaluate)
+    lisa = None
+    if training.method == "lisa":
+        from raylm.training.callbacks.lisa import Lisa
+
+        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+        yield lisa
+    if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
+        from raylm.training.callbacks.gradient_check import GradientCheck
+
+        yield GradientCheck(lisa)
+    if config.objective.spec.needs_reference:
+        from raylm.training.callbacks.reference import Reference
+
+        yield Reference(partial(data.read_unknown, run), run.job.reference_caches)
+    if config.objective.teacher:
+        from raylm.training.callbacks.teacher import Teacher
+
+        yield Teacher()
+    if config.objective.compares_online:
+        from raylm.training.callbacks.online_reference import OnlineReference
+
+        yield OnlineReference()
+    yield Checkpoints(data, send)  # from here on, the weights are those of the checkpoint
+    yield RowLog()
+    yield Heartbeat()
+    yield StopRequests(is_node_preempted)
+    if get_optimizer_spec(config.optimizer.name).estimates_curvature:
+        from raylm.training.callbacks.hessian import HessianEstimate
+
+        yield HessianEstimate()
+    if config.objective.name == "kto":
+        from raylm.training.callbacks.kto import KtoBaseline
+
+        yield KtoBaseline()
+    if training.ema_decay:
+        yield MovingAverage(training.ema_decay)
+    yield Metrics()
+    if measures:
+        yield Evaluation(*measures)
+    can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
+    if data.evaluation and run.strategy.rank == 0 and can_generate:
+        from raylm.training.callbacks.completions import SampleCompletions
+
+        yield SampleCompletions(partial(data.read_evaluation, run))
+    if config.evaluation and not run.job.replay:
+        from raylm.training.callbacks.tasks import TaskScores
+
+        yield TaskScores()
+    yield from map(load_callback, training.callbacks)
+    if not run.job.replay:
+        yield EarlyStopping()  # after all metrics of the step
 
 
 def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
@@ -213,5 +221,8 @@ def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter)
     trained = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     checkpointing = config.training.gradient_checkpointing  # for the advice after an error about memory
     events.write("placing the model", parameters=total, trainable_parameters=trained, checkpointing=checkpointing)
-    logger.info("%s of %s parameters are trained (%.3g %%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+    if config.training.method == "lisa":
+        logger.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
+    else:
+        logger.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
     logger.info("the model uses the attention implementation %s", get_attention(module.model).removeprefix("raylm_"))

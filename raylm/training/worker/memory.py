@@ -16,8 +16,8 @@ import psutil
 import torch.distributed as dist
 
 from raylm.models.load import read_stored_dtype
+from raylm.training.checks.method import count_quantized_expert_weights
 from raylm.training.job import WorkerJob
-from raylm.training.method_checks import count_quantized_expert_weights
 from raylm.utils.formatting import format_gib
 
 logger = logging.getLogger(__name__)

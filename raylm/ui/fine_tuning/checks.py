@@ -67,7 +67,7 @@ def _check_cached(config_json: str) -> CheckedRows:
     config = TrainConfig.model_validate_json(config_json)
     with IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
         from raylm.data.preview import preview_rows
-        from raylm.training.checks import check_planned_run
+        from raylm.training.checks.run import check_planned_run
 
         run = config.run.model_copy(update={"dir": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))

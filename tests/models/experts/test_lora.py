@@ -24,7 +24,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import adopt_adapter_settings, check_adapter_folder, check_cpu_lora_support
 from raylm.models.lora.load import continue_adapter
 from raylm.objectives.module import LossModule
-from raylm.training.method_checks import check_method
+from raylm.training.checks.method import check_method
 from raylm.utils.device import autocast
 from raylm.weights.merge import run_merge
 from tests.gentle import LORA, load, train_and_export

@@ -46,7 +46,7 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
         "metrics.tags=['<b>bold</b>']",
     )
     run_dir.mkdir()
-    EventsWriter(run_dir).write("starting Ray")
+    EventsWriter(run_dir).write("starting")
     (run_dir / ".raylm-run").touch()
     (run_dir / "config.yaml").write_text(dump_yaml(config))
     plan = make_plan(config, rows)
@@ -104,7 +104,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
         assert checkpoints[str(step)][1:] == [f"{meta.eval_loss:.4g}", "best" if meta is best else ""]
     host = describe_host()
     assert (rows["name"], rows["cpu"], rows["torch"]) == ([host["name"]], [host["cpu"]], [host["torch"]])
-    assert {"starting Ray", "loading the model", "training", "saving", "evaluating"} <= rows.keys()
+    assert {"starting", "loading the model", "training", "saving", "evaluating"} <= rows.keys()
     assert not {"link", "iframe", "object", "i", "b", "a"} & {
         tag for tag, attributes in page.tags if attributes != ICON
     }
@@ -167,18 +167,18 @@ def test_wall_time_leaves_out_the_time_between_sessions() -> None:
         return {"phase": phase, "time": time}
 
     events = [
-        event("starting Ray", 0),
+        event("starting", 0),
         event("training", 10),
         event("saving", 30),
         event("training", 32),
-        event("starting Ray", 1000),
+        event("starting", 1000),
         event("training", 1005),
         event("done", 1025),
-        event("connecting to Ray", 2000),
+        event("starting", 2000),
         event("training", 2001),
     ]
     steps = [{"step": 1, "time": 20.0}, {"step": 2, "time": 40.0}, {"step": 3, "time": 2004.0}]
-    seconds = {"starting Ray": 15.0, "connecting to Ray": 1.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
+    seconds = {"starting": 16.0, "training": 20 + 8 + 20 + 3, "saving": 2.0}
     assert sum_phase_seconds(events, steps) == seconds
 
 

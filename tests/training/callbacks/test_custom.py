@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from raylm.config.train import TrainConfig
+from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.training.callbacks import Callback
-from raylm.training.callbacks.load import load_callback, pickle_callbacks
+from raylm.training.callbacks.load import add_callbacks, load_callback
 from raylm.training.resolve import make_paths_absolute
 from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
@@ -112,11 +113,12 @@ def test_a_wrong_name_is_refused(name: str, message: str) -> None:
         load_callback(name)
 
 
-def test_objects_that_workers_cannot_use_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"is not an object of raylm\.training.callbacks.Callback"):
-        pickle_callbacks([StopOnLastRank])
+def test_the_argument_callbacks_adds_to_the_setting() -> None:
+    loaded = load_with_objects(TrainConfig, {"model.path": "m", "data.train": "d", "training.callbacks": ["a.py:B"]})
     callback = StopOnLastRank()
-    pickle_callbacks([callback])
+    first, second = add_callbacks(loaded, [callback]).config.training.callbacks
+    assert first == "a.py:B"
+    assert load_callback(second) is callback
     callback.lock = threading.Lock()  # type: ignore[attr-defined]
     with pytest.raises(ConfigError, match=r"StopOnLastRank cannot be sent to the workers: .*lock"):
-        pickle_callbacks([callback])
+        add_callbacks(loaded, [callback])

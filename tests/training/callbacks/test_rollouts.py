@@ -10,6 +10,7 @@ import pytest
 import torch
 from pyarrow import feather
 
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, UnscoredError
 from raylm.rollouts.collector import ROLLOUT_SCHEMA, RolloutCollector
@@ -19,9 +20,9 @@ from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import StepResult
 from raylm.training.callbacks.base import Callback, Run
-from raylm.training.callbacks.load import pickle_callbacks
-from raylm.training.job import WorkerData, WorkerJob
-from raylm.training.worker.main import run_worker
+from raylm.training.job import WorkerJob
+from raylm.training.worker.main import train_worker
+from tests.given_data import GivenData
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
 from tests.training.support import make_config, read_checkpoint
@@ -82,15 +83,16 @@ def train_online(
     run.path.mkdir(parents=True, exist_ok=True)
     start = (lambda: RolloutCollector(config, run.rollouts, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
-        config,
+        load_config(TrainConfig, config, {"training.callbacks": list(callbacks)}),
         run,
         config.training.max_steps or STEPS,
         (STEPS,),
         {"setting": 1},
         start_from,
-        callbacks=pickle_callbacks(callbacks),
     )
-    run_worker(job, WorkerData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
+    train_worker(
+        job, GivenData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size
+    )
 
 
 def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:

@@ -6,7 +6,6 @@ import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -278,14 +277,7 @@ def test_the_best_checkpoint_cannot_be_exported_unless_it_is_known_and_kept(
 
 
 def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
-    from tests.training import support
-
-    former = support.WorkerJob
-    support.WorkerJob = lambda *arguments, **more: replace(former(*arguments, **more), deadline=time.time() - 1)  # type: ignore
-    try:
-        lines = run_in_process(make_config(tiny_model_dir, tmp_path), ROWS)
-    finally:
-        support.WorkerJob = former  # type: ignore[misc]
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_time_s=0.001"), ROWS)
     assert len(lines) == 1
     assert _steps(tmp_path) == [1]
     assert (tmp_path / "stopped.txt").read_text() == "training.max_time_s is over"

@@ -11,17 +11,9 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch import nodes
-from raylm.training.launch.nodes import (
-    Resources,
-    check_connections,
-    choose_interface,
-    find_missing,
-    find_resources,
-    list_worker_inputs,
-    open_port,
-    plan_resources,
-)
+from raylm.training.checks.cluster import check_cluster, find_missing, list_worker_inputs
+from raylm.training.job import Resources
+from raylm.training.launch.nodes import check_connections, choose_interface, open_port, plan_resources
 from raylm.utils.device import check_gpu
 from raylm.utils.placement import NODE_GROUP, Node
 
@@ -212,7 +204,7 @@ def test_nodes_without_local_inputs_of_the_run_are_found(ray_cluster: Any, tmp_p
 def other_node(ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Lets the only node of the cluster be another one than that of the driver. Returns a run directory that it
     sees."""
-    monkeypatch.setattr(nodes, "list_other_nodes", ray_cluster.nodes)
+    monkeypatch.setattr("raylm.training.checks.cluster.list_other_nodes", ray_cluster.nodes)
     run = RunDir(tmp_path, "token")
     run.ranks.mkdir()
     run.attempt_marker.touch()
@@ -226,7 +218,7 @@ def test_nodes_with_other_versions_are_named(other_node: RunDir, monkeypatch: py
     with pytest.raises(
         ClusterError, match=rf"{socket.gethostname()} has .*torch {torch}: the driver has .*torch 1\.0\."
     ):
-        find_resources(_config(cpus_per_worker=1), other_node)
+        check_cluster(_config(cpus_per_worker=1), other_node, Resources())
 
 
 def test_variables_that_only_the_driver_has_are_named(other_node: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,7 +227,7 @@ def test_variables_that_only_the_driver_has_are_named(other_node: RunDir, monkey
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "checkpoint.mirror": mirror})
     problem = rf"{socket.gethostname()}: s3://data/a: cannot be written: .* only the driver has: AWS_SESSION_TOKEN\."
     with pytest.raises(ClusterError, match=problem):
-        find_resources(config, other_node)
+        check_cluster(config, other_node, Resources())
 
 
 def test_the_network_interface_is_that_of_rays_address(monkeypatch: pytest.MonkeyPatch) -> None:

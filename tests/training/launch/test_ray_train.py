@@ -12,35 +12,19 @@ from raylm.errors import ClusterError
 from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch.nodes import Resources
-from raylm.training.launch.ray_train import _build_trainer_class, _StartTimeout
+from raylm.training.job import Resources
+from raylm.training.launch.ray_train import _StartTimeout
 from raylm.utils.ray_internals import make_controller_callback
 from tests.conftest import PAIRS, WriteDataset
 from tests.ray_start import BIN, head_node
-
-
-@pytest.mark.parametrize("is_local", [True, False])
-def test_actors_that_runs_do_not_need_are_left_out(is_local: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If this test fails, Ray Train no longer starts them, and `_build_trainer_class` can be simplified."""
-    from ray.train import ScalingConfig
-    from ray.train.torch import TorchTrainer
-    from ray.train.v2._internal.callbacks import DatasetsCallback
-    from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
-
-    monkeypatch.setenv("RAYLM_OWN_RAY", str(int(is_local)))
-    trainer = _build_trainer_class()(print, scaling_config=ScalingConfig(num_workers=1))
-    kinds = {type(callback) for callback in trainer._create_default_callbacks()}
-    rays_own = {type(callback) for callback in TorchTrainer._create_default_callbacks(trainer)}
-    unneeded = {DatasetsCallback, PlacementGroupCleanerCallback} if is_local else {DatasetsCallback}
-    assert rays_own - kinds == unneeded
 
 
 def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
     from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
-    job: Any = SimpleNamespace(config=config, run=RunDir(tmp_path))
-    timeout = _StartTimeout(job, Resources(1, 2, use_gpu=True))
+    job: Any = SimpleNamespace(config=config, run=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
+    timeout = _StartTimeout(job)
     callback = make_controller_callback(timeout.update)
     callback.after_controller_state_update(None, InitializingState())
     assert not read_events(tmp_path)

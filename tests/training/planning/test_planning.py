@@ -22,14 +22,14 @@ from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.training.checks import check_run
+from raylm.training.checks.run import check_run
 from raylm.training.planning.estimate import PROCESS_BYTES, Plan
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
 from raylm.training.step import train_step
 from raylm.training.strategies.single import SingleStrategy
-from tests import in_driver
+from tests import in_process
 from tests.conftest import PAIRS
 from tests.gentle import build_bf16_model
 from tests.tiny import build_tiny_model, build_tokenizer
@@ -238,7 +238,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     options += ["data.max_seq_len=64", "export.enabled=false", "metrics.report_to=[]"]
     plan = make_plan(*options)
     assert not (tmp_path / "run").exists()
-    result = in_driver.train(
+    result = in_process.train(
         {
             "model.path": plan.model,
             "data": {"train": str(tmp_path / "data.json"), "loss_on": "all", "cache": str(tmp_path / "cache")},

@@ -90,7 +90,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     from raylm.training.callbacks.hessian import HessianEstimate
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.job import WorkerJob
-    from raylm.training.worker.loop import run_loop
+    from raylm.training.worker.loop import train_loop
 
     class Recorder(Callback):
         losses: list[float] = []
@@ -112,5 +112,5 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
         callbacks.insert(0, HessianEstimate())
     if config.training.method == "lisa":
         callbacks.insert(0, Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0))
-    run_loop(run, batches, callbacks)
+    train_loop(run, batches, callbacks)
     return Recorder.losses

@@ -11,9 +11,10 @@ from raylm.errors import DataError, LateDataError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import WorkerData, WorkerJob
+from raylm.training.job import WorkerJob
 from raylm.training.worker import batches
-from raylm.training.worker.main import run_worker
+from raylm.training.worker.main import train_worker
+from tests.given_data import GivenData
 from tests.ranks import Ranks
 from tests.training.support import CPU, Rows, make_config, make_plan
 from tests.waiting import wait_until
@@ -38,7 +39,7 @@ def train_until_bad_data(rank: int, world_size: int, config: TrainConfig, bad_st
             yield batch
 
     with pytest.raises(LateDataError) as caught:
-        run_worker(make_job(config), WorkerData(read), CPU, rank=rank, world_size=world_size)
+        train_worker(make_job(config), GivenData(read), CPU, rank=rank, world_size=world_size)
     return str(caught.value)
 
 
@@ -69,6 +70,6 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
         monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
         yield from stream[4:]
 
-    run_worker(make_job(config), WorkerData(read), CPU, rank=0, world_size=1)
+    train_worker(make_job(config), GivenData(read), CPU, rank=0, world_size=1)
     phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
     assert phases == [("training", 0), (batches.WAITING_PHASE, 1), ("training", 1), ("saving", 3)]

@@ -13,17 +13,18 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import load_with_objects
 from raylm.training import replay as replay_module
 from raylm.training.callbacks import Callback
-from raylm.training.copies import run_with_objects
-from raylm.training.run import TrainResult
+from raylm.training.callbacks.load import add_callbacks
+from raylm.training.result import TrainResult
+from raylm.training.run import run_training
 
 
 def train(
     config: Path | Mapping[str, Any] | TrainConfig, overrides: Overrides = (), *, callbacks: Sequence[Callback] = ()
 ) -> TrainResult:
     """See `raylm.train`."""
-    return run_with_objects(load_with_objects(TrainConfig, config, overrides), callbacks, may_use_driver=True)
+    return run_training(add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks), owns_process=True)
 
 
 def replay(run_dir: Path, step: int, overrides: Overrides = ()) -> replay_module.Replay:
     """See `raylm.replay`."""
-    return replay_module.replay(run_dir, step, overrides, may_use_driver=True)
+    return replay_module.replay(run_dir, step, overrides, owns_process=True)

@@ -1,8 +1,4 @@
-"""Checks a run before it starts.
-
-`check_run` makes all checks that need neither Ray nor weights. It starts with `resolve`, which imports no heavy
-package, so most errors are raised within a second. `check_device` runs after Ray has assigned CPUs or GPUs.
-"""
+"""Checks that the model, its tokenizer and the settings fit together. Needs neither Ray nor weights."""
 
 from dataclasses import replace
 
@@ -16,9 +12,14 @@ from raylm.utils.cluster import check_address
 
 def check_run(config: TrainConfig) -> ResolvedRun:
     """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
+    check_destination(config)
+    return check_before_start(resolve(config))
+
+
+def check_destination(config: TrainConfig) -> None:
+    """Raises RaylmError if the cluster can't be reached, or if the run may not use its directory."""
     check_address(config.cluster.address)
     check_run_dir(config)
-    return check_before_start(resolve(config))
 
 
 def check_planned_run(config: TrainConfig) -> ResolvedRun:
@@ -36,9 +37,9 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.data.tokenization.source import build_row_tokenizer
     from raylm.models.export.save import check_savable
     from raylm.optim.build import check_optimizer
+    from raylm.training.checks.method import check_compiler
+    from raylm.training.checks.models import check_embedding, check_models, check_tokenizers
     from raylm.training.export import prepare_export_tokenizer
-    from raylm.training.method_checks import check_compiler
-    from raylm.training.model_checks import check_embedding, check_models, check_tokenizers
 
     check_optimizer(config.optimizer)
     warn_about_default_learning_rate(config)
@@ -69,13 +70,3 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     if config.export.enabled:
         check_savable(model.path, model_config.save_pretrained, tokenizer.save_pretrained)
     return resolved
-
-
-def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
-    """Raises RaylmError if the devices of the workers do not support a setting."""
-    from raylm.models.attention.packed import check_attention
-    from raylm.utils.device import check_fp16
-
-    check_attention(config.model.attention, on_gpu=on_gpu)
-    if config.training.precision == "fp16":
-        check_fp16(on_gpu=on_gpu)

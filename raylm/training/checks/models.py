@@ -15,8 +15,8 @@ from raylm.models.template_defaults import find_default_system, remove_default_s
 from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_reward_model_use, make_teacher_use
-from raylm.training.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
-from raylm.training.method_checks import check_method
+from raylm.training.checks.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
+from raylm.training.checks.method import check_method
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase

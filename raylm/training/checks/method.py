@@ -1,7 +1,7 @@
 """Checks before a run that the model and this machine support the training method: full, LoRA, QLoRA or LISA.
 
-The checks build the model on the meta device, so they read no weights. model_checks.py calls `check_method`, and
-checks.py calls the other functions.
+The checks build the model on the meta device, so they read no weights. models.py calls `check_method`, and
+run.py calls the other functions.
 """
 
 import logging

@@ -1,0 +1,44 @@
+"""Launches the worker function with a plain call, which saves starting Ray and importing PyTorch three times.
+
+A worker seeds its process's random generators and ends the process if a step hangs, so this is only for processes that
+raylm owns.
+"""
+
+import os
+
+from raylm.config.train import TrainConfig
+from raylm.runs.worker_log import log_to_events
+from raylm.training.job import WorkerJob, WorkerResult
+from raylm.training.launch.failures import explain_worker_errors, record_failure
+from raylm.training.launch.ray_train import update_checkpoints
+from raylm.training.worker.data import WorkerData
+from raylm.utils.cluster import find_local_gpus, is_local, uses_local_ray
+
+
+def fits_in_process(config: TrainConfig) -> bool:
+    """Returns whether a run has a single CPU worker on this machine."""
+    cluster = config.cluster
+    if config.strategy != "single" or cluster.placement.selects_nodes:
+        return False
+    if not (is_local(cluster.address) or uses_local_ray()):
+        return False
+    return not (find_local_gpus() if cluster.use_gpu == "auto" else cluster.use_gpu)
+
+
+def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
+    """Trains as the only worker. If that fails, marks the run as failed and raises the error."""
+    import torch
+
+    from raylm.training.worker.main import train_worker
+    from raylm.utils.device import keep_freed_memory
+
+    keep_freed_memory()
+    torch.set_num_threads(job.resources.threads or os.cpu_count() or 1)
+    with (
+        record_failure(job.run),
+        explain_worker_errors(job, rank=0),
+        log_to_events(job.run.path, rank=0, is_driver=True),
+    ):
+        if job.run.uri:
+            update_checkpoints(job, job.start_from)
+        return train_worker(job, data, torch.device("cpu"), rank=0, world_size=1)

@@ -1,0 +1,47 @@
+"""Shortens the wait for the first step, which is mostly spent importing packages and starting Ray."""
+
+import gc
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from importlib import import_module
+
+from raylm.config.train import TrainConfig
+from raylm.utils.cluster import connect_when_needed, require_ray
+
+
+@contextmanager
+def start_ray_and_import(config: TrainConfig, *, in_process: bool, owns_process: bool) -> Iterator[None]:
+    """Connects to Ray for the block, and imports PyTorch and Transformers while it starts.
+
+    A run that trains in this process starts Ray only for rollouts, or once its data turns out to need Ray Data.
+    """
+    cluster = config.cluster
+    needed_cpus = cluster.max_workers * (cluster.cpus_per_worker or 1) + 1
+    with connect_when_needed(cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)):
+        if in_process and not config.rollout:
+            import_model_code(config, owns_process=owns_process)
+        else:
+            import_module("ray.data")  # first, because two threads must not import the same packages
+            with ThreadPoolExecutor(1) as thread:
+                importing = thread.submit(import_model_code, config, owns_process=owns_process)
+                require_ray()
+                importing.result()
+        yield
+
+
+def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
+    """Imports PyTorch, Transformers and, for adapters, PEFT. Their millions of objects live forever, so in raylm's own
+    processes, the garbage collector is told to skip them."""
+    name = "peft" if config.method.adapter else "transformers.modeling_utils"
+    if not owns_process or name in sys.modules:
+        import_module(name)
+        return
+    gc.disable()
+    try:
+        import_module(name)
+        gc.freeze()
+    finally:
+        gc.enable()
