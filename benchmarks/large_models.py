@@ -178,7 +178,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
         writer = CheckpointWriter(folder / name, rank=rank, world_size=ranks, asynchronous=False)
         dist.barrier()  # on rank 0, it has deleted incomplete checkpoints
         writer.save(strategy.collect_pieces(), CheckpointMeta(1, {}), last=True)
-        writer.close()
+        writer.wait()
         dist.barrier()
         return list_checkpoints(folder / name)[-1]
 

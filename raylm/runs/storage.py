@@ -20,7 +20,7 @@ from raylm.runs.metrics import EVENTS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, MODEL_CONFIGS, RunDir, clear_working_copy, delete_model
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
-from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, parse_path, retry
+from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, parse_path, retry, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ def upload_history(run: RunDir) -> None:
         write_atomically(run.path / _VERSIONS_FILE, json.dumps(current))
 
 
-def store_model(run: RunDir, folder: Path) -> AnyPath:
+def store_model(run: RunDir, folder: Path) -> str:
     """Moves an exported model or adapter to the run's storage, and returns where it is. Its configuration goes last,
     so a partial upload can't be loaded."""
     target = run.store / folder.name
@@ -123,8 +123,10 @@ def store_model(run: RunDir, folder: Path) -> AnyPath:
         files = [path for path in folder.rglob("*") if path.is_file()]
         for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
             retry(_upload_file, file, target / file.relative_to(folder).as_posix())
+        if folder == run.export:
+            retry(_upload_file, run.exported_step, run.store / run.exported_step.name)
         delete_path(folder)
-    return target
+    return to_location(target)
 
 
 def _upload_file(source: Path, target: AnyPath) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylm.training.export import ExportResult
     from raylm.training.planning.plan import Plan
     from raylm.training.replay import Replay
-    from raylm.training.run import TrainResult
+    from raylm.training.result import TrainResult
     from raylm.tuning.results import SweepResult
 
 
@@ -43,7 +43,7 @@ def train(
         config: A YAML file, a mapping or a `TrainConfig`.
         overrides: Settings that replace those of `config`, by dotted key: a mapping, or `["key=value"]` as on the
             command line.
-        callbacks: Objects that run your code around training steps (docs/training.md). Each worker gets a copy.
+        callbacks: Callbacks to add to `training.callbacks` (docs/training.md). Each worker gets a copy.
 
     Returns:
         The paths of the run and its model, and its metrics.
@@ -63,11 +63,12 @@ def train(
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.objects import load_with_objects
+    from raylm.training.callbacks.load import add_callbacks
 
-    loaded = load_with_objects(TrainConfig, config, overrides)
-    from raylm.training.copies import run_with_objects
+    loaded = add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks)
+    from raylm.training.run import run_training
 
-    return run_with_objects(loaded, callbacks)
+    return run_training(loaded)
 
 
 @shows_log
@@ -105,7 +106,7 @@ def plan(
     from raylm.data.sources.objects import load_with_objects
 
     loaded = load_with_objects(TrainConfig, config, overrides)
-    from raylm.training.checks import check_planned_run
+    from raylm.training.checks.run import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
     data = loaded.config.data
@@ -181,7 +182,7 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
     """Exports the model of a checkpoint. It replaces the model that the run has exported before.
 
     Args:
-        run_dir: The run directory. The run may still be training.
+        run_dir: The run's folder or URI. The run may still be training.
         step: A number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run.
         dtype: Replaces `export.dtype` of the run.
 
@@ -196,15 +197,16 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
         print(raylm.export("runs/mine", "best").export_dir)
     """
     from raylm.runs.checkpoints.layout import find_checkpoint
-    from raylm.runs.run_dir import RunDir, check_run_format
+    from raylm.runs.run_dir import check_run_format
+    from raylm.runs.storage import open_existing_run
 
-    run = RunDir(Path(run_dir).expanduser().resolve())
-    # export_run checks this again, but importing it takes seconds, because it imports torch.
-    check_run_format(run.path)
-    find_checkpoint(run.checkpoints, "last" if step is None else step)
-    from raylm.training.export import export_run
+    with open_existing_run(run_dir) as run:
+        # export_run checks this again, but importing it takes seconds, because it imports torch.
+        check_run_format(run.store)
+        find_checkpoint(run.checkpoints, "last" if step is None else step)
+        from raylm.training.export import export_run
 
-    return export_run(run.path, step, dtype)
+        return export_run(run, step, dtype)
 
 
 def explain(
@@ -242,7 +244,7 @@ def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
     Writes nothing into the run directory.
 
     Args:
-        run_dir: The run directory.
+        run_dir: The run's folder or URI.
         step: The step to repeat, from 1.
         overrides: Settings to change, such as `cluster.num_workers=1`.
 
@@ -257,7 +259,7 @@ def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
     """
     from raylm.training.replay import replay as replay_step
 
-    return replay_step(Path(run_dir).expanduser(), step, overrides)
+    return replay_step(run_dir, step, overrides)
 
 
 @shows_log

@@ -50,16 +50,17 @@ from raylm.runs.checkpoints.layout import (
     read_meta,
     select_best_checkpoint,
 )
-from raylm.runs.checkpoints.mirror import list_mirrored_metas
 from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_weights
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events
 from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.storage import store_model
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages
 from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
+from raylm.utils.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -101,49 +102,42 @@ class ExportResult(ReadableResult):
     step: int
     """Step of the exported checkpoint."""
     export_dir: str | None
-    """Folder of the model. None for a quantized base model."""
+    """Folder or URI of the model. None for a quantized base model."""
     adapter_dir: str | None
-    """Folder of the adapter. None without LoRA."""
+    """Folder or URI of the adapter. None without LoRA."""
     dtype: str | None
     """Data type of the weights in `export_dir`: bf16, fp16 or fp32."""
     kept_ratio: float | None
     """Fraction of the training's change that the written files keep, from 0 to 1. None if it cannot be measured."""
 
 
-def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
+def export_run(run: RunDir, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
-    config, checkpoint = read_export_source(run_dir, step)
+    config, checkpoint = read_export_source(run, step)
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
         )
-    with watch_export(run_dir):
-        return export_checkpoint(config, RunDir(run_dir), checkpoint)
+    with watch_export(run.path):
+        return export_checkpoint(config, run, checkpoint)
 
 
-def read_export_source(run_dir: Path, step: int | str | None) -> tuple[TrainConfig, Path]:
+def read_export_source(run: RunDir, step: int | str | None) -> tuple[TrainConfig, AnyPath]:
     """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
 
     Raises RaylmError if there is no such checkpoint, or if it was trained with other settings.
     """
-    check_run_format(run_dir)
-    config = load_config(TrainConfig, run_dir / CONFIG_FILE)
-    run = RunDir(run_dir)
+    check_run_format(run.store)
+    config = load_config(TrainConfig, run.path / CONFIG_FILE)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
     check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))
     return config, checkpoint
 
 
-def select_checkpoint(config: TrainConfig, run: RunDir) -> Path | None:
-    """Returns the checkpoint that `export.which` selects, or None if the run has none.
-
-    For a run in object storage, selects among the stored checkpoints, so the folder may not be on this node.
-    """
-    if run.uri:
-        metas = list_mirrored_metas(config.checkpoint.mirror or "")
-    else:
-        metas = [read_meta(path) for path in list_checkpoints(run.checkpoints)]
+def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
+    """Returns the checkpoint that `export.which` selects, or None if the run has none."""
+    metas = [read_meta(path) for path in list_checkpoints(run.checkpoints)]
     if not metas:
         return None
     best = select_best_checkpoint(metas) if config.exports_best else None
@@ -153,17 +147,18 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> Path | None:
 
 
 def export_checkpoint(
-    config: TrainConfig, run: RunDir, checkpoint: Path, *, check_digests: bool = True
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, check_digests: bool = True
 ) -> ExportResult:
     """Writes the model of a checkpoint, and its adapter if the method has one.
 
     The base model is memory-mapped. Weights are read, merged and written one decoder block at a time, so the full model
     is never in memory.
 
-    check_digests: False if the checkpoint was just written or verified. Hashing reads the optimizer state too.
+    check_digests: False if the checkpoint was just written or verified. Hashing reads the optimizer state too,
+    so it's skipped in object storage, which has its own checksums.
     """
     meta = read_meta(checkpoint)
-    state = open_state(checkpoint, meta) if check_digests else SavedState(checkpoint, meta)
+    state = open_state(checkpoint, meta) if check_digests and not run.uri else SavedState(checkpoint, meta)
     model_config = config.model.model_copy(update={"attention": "auto"})  # the setting of the run may need a GPU
     needs_experts = config.method.merges or bool(config.training.freeze)  # else the checkpoint has all of them
     base = load_for_sharding(
@@ -223,7 +218,7 @@ def _export_model(
     trained = replace(trained, probe=probe)
     if is_quantized:
         adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
-        return ExportResult(meta.step, None, str(run.adapter), None, adapter_probe.kept_ratio)
+        return ExportResult(meta.step, None, store_model(run, run.adapter), None, adapter_probe.kept_ratio)
     adapter_error = None
     if config.method.adapter:
         try:
@@ -244,8 +239,8 @@ def _export_model(
     if adapter_error:
         raise adapter_error
     write_model_card(config, run, run.export, meta)
-    adapter_dir = str(run.adapter) if config.method.adapter else None
-    return ExportResult(meta.step, str(run.export), adapter_dir, written.dtype, written.kept_ratio)
+    adapter_dir = store_model(run, run.adapter) if config.method.adapter else None
+    return ExportResult(meta.step, store_model(run, run.export), adapter_dir, written.dtype, written.kept_ratio)
 
 
 def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module) -> None:

@@ -8,15 +8,16 @@ import logging
 import math
 import os
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from raylm.config.base import flatten_settings
-from raylm.config.load import load_config
+from raylm.config.load import Overrides, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
+from raylm.data.sources.objects import load_with_objects
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
@@ -25,12 +26,12 @@ from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
-from raylm.training.checks import check_run
+from raylm.runs.storage import open_existing_run
 from raylm.training.job import ReplaySpan
-from raylm.training.run import run_workers
-from raylm.training.start import start_run
+from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
+from raylm.utils.remote_path import AnyPath, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -68,19 +69,21 @@ class Replay(ReadableResult):
         return self.difference <= TOLERANCE
 
 
-def replay(
-    run_dir: Path, step: int, overrides: Mapping[str, Any] | Sequence[str] = (), *, may_use_driver: bool = False
-) -> Replay:
+def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, owns_process: bool = False) -> Replay:
     """Repeats a step from the nearest checkpoint. Implements `raylm.replay`.
 
-    may_use_driver: see `fit` in training/launch/ray_train.py.
+    owns_process: see `run_training`.
     """
-    if not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
-    check_run_format(run_dir)
-    run = RunDir(run_dir.resolve())
-    before = _read_step(run.path, step)
-    checkpoints = {read_meta(path).step: str(path) for path in list_checkpoints(run.checkpoints)}
+    with open_existing_run(run_dir) as run:
+        return _replay_run(run, step, overrides, owns_process)
+
+
+def _replay_run(run: RunDir, step: int, overrides: Overrides, owns_process: bool) -> Replay:
+    if not (run.path / CONFIG_FILE).is_file():
+        raise RunDirError(str(run.store), "contains no run.", "Give a run directory, such as runs/train.")
+    check_run_format(run.store)
+    before = _read_step(run.store, step)
+    checkpoints = {read_meta(path).step: to_location(path) for path in list_checkpoints(run.checkpoints)}
     start = max((saved for saved in checkpoints if saved < step), default=0)
     stages = _find_stages(run, start, step)
     resume = checkpoints.get(start, stages[0].attempt.origin)
@@ -90,24 +93,23 @@ def replay(
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
             original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, Path(folder) / "run", resume)
-            resolved = check_run(load_config(TrainConfig, original, overrides))
             if stage is stages[-1]:
                 span = ReplaySpan(step, saves=False)
             else:
                 span = ReplaySpan(stage.last_step or step, saves=True)
-            with start_run(replace(resolved, eval_files=())) as started:
-                run_workers(replace(started, job=replace(started.job, replay=span)), may_use_driver=may_use_driver)
+            loaded = load_with_objects(TrainConfig, original, overrides)
+            repeated_dir = Path(run_training(loaded, owns_process=owns_process, replay=span).run_dir)
             resume = "auto"
-        now = _read_step(Path(resolved.config.run.dir), step)
-        repeated = read_attempts(Path(resolved.config.run.dir))[-1]
+        now = _read_step(repeated_dir, step)
+        repeated = read_attempts(repeated_dir)[-1]
     gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    changes = _describe_overrides(original, load_config(TrainConfig, original, overrides))
+    changes = _describe_overrides(original, loaded.config)
     return Replay(
         step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
     )
 
 
-def _read_step(run_dir: Path, step: int) -> dict[str, float]:
+def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:
     """Returns the metrics of a step that are compared. Raises RunDirError."""
     lines = {line["step"]: line for line in read_metrics(run_dir) if "train/loss" in line}
     if step not in lines:
@@ -148,7 +150,6 @@ def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str
         "training.resume": resume,
         "training.max_time_s": None,
         "metrics": {"report_to": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
-        "checkpoint.mirror": None,
     }
     if config.rollout and config.objective.is_online:
         changes["rollout.replay"] = config.rollout.replay or str(run.path)

@@ -7,7 +7,6 @@ recorded rollouts, so its settings are then compared with those of its last atte
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from raylm.config.train import TrainConfig
@@ -15,16 +14,16 @@ from raylm.errors import CheckpointError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import (
-    CheckpointMeta,
     check_fingerprint,
     find_newest_checkpoint,
     list_checkpoint_folders,
     read_meta,
 )
-from raylm.runs.checkpoints.mirror import check_unused, fetch_checkpoint, find_newest_in_mirror, read_mirrored_meta
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result
-from raylm.utils.filesystem import format_path, get_scheme
+from raylm.runs.storage import restore_history
+from raylm.utils.filesystem import format_path
+from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
@@ -38,7 +37,7 @@ _START_AGAIN = (
 class ResumePoint:
     """The state that an attempt starts from. The default is that of a new run."""
 
-    checkpoint: Path | None = None
+    checkpoint: AnyPath | None = None
     step: int = 0
     history: tuple[Attempt, ...] = ()
     """The attempts that have made the checkpoint."""
@@ -51,30 +50,24 @@ class ResumePoint:
         """Raises CheckpointError if a run with this fingerprint would not continue the earlier one. Digests that
         `fingerprint` does not have yet are not compared."""
         if self.unsaved:
-            check_fingerprint(run.path, self.unsaved, fingerprint, remedy=f"Restore it. Or: {_START_AGAIN}")
+            check_fingerprint(run.store, self.unsaved, fingerprint, remedy=f"Restore it. Or: {_START_AGAIN}")
         if self.checkpoint:
             check_fingerprint(self.checkpoint, read_meta(self.checkpoint), fingerprint)
 
 
-def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
-    """Returns the path or URI of the checkpoint that `training.resume` selects, or None. Changes no files."""
+def locate_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
+    """Returns the checkpoint that `training.resume` selects, or None. Changes no files."""
     resume = config.training.resume
-    if resume != "auto":
-        return resume
-    if not run.uri:  # with object storage, a node can have an old copy
-        newest = find_newest_checkpoint(run.checkpoints)
-        if newest:
-            return str(newest)
-    if config.checkpoint.mirror:
-        return find_newest_in_mirror(config.checkpoint.mirror)
-    return None
+    if resume == "auto":
+        return find_newest_checkpoint(run.checkpoints)
+    return parse_path(resume) if resume else None
 
 
 def find_origin(config: TrainConfig, run: RunDir) -> str | None:
     """Returns the checkpoint of another run that this one has started from, if it has none of its own yet."""
-    if config.training.resume != "auto" or run.uri or locate_checkpoint(config, run):
+    if config.training.resume != "auto" or locate_checkpoint(config, run):
         return None
-    attempts = read_attempts(run.path)
+    attempts = read_attempts(run.store)
     return attempts[-1].origin if attempts else None
 
 
@@ -85,17 +78,17 @@ def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]
     if location is None:
         unsaved = _find_unsaved(run) if config.training.resume else None
         return dict(unsaved.fingerprint) if unsaved else {}
-    return dict(_read_any_meta(location).fingerprint)
+    return dict(read_meta(location).fingerprint)
 
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:
     """Returns the last attempt that `training.resume` continues, or None. Raises CheckpointError."""
     if find_origin(config, run):
-        return read_attempts(run.path)[-1]
+        return read_attempts(run.store)[-1]
     location = locate_checkpoint(config, run)
     if location is None:
         return _find_unsaved(run) if config.training.resume else None
-    attempts = _read_any_meta(location).attempts
+    attempts = read_meta(location).attempts
     return attempts[-1] if attempts else None
 
 
@@ -104,76 +97,65 @@ def starts_from_other_run(config: TrainConfig, run: RunDir) -> bool:
     resume = config.training.resume
     if resume is None or resume == "auto":
         return False
-    return Path(resume).resolve().parent != run.checkpoints.resolve()
-
-
-def _read_any_meta(location: str) -> CheckpointMeta:
-    return read_mirrored_meta(location) if get_scheme(location) else read_meta(Path(location))
+    return parse_path(resume).parent != parse_path(to_location(run.checkpoints))
 
 
 def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
-    """Returns the state to start from, and copies its checkpoint to this machine. The run directory must be locked.
+    """Restores the run's history, and returns the state to start from. The run directory must be locked.
 
     Raises CheckpointError, and RunDirError if the start would replace results whose checkpoint is missing.
     """
+    restore_history(run)
     if config.training.resume is None:
         return ResumePoint()
     location = locate_checkpoint(config, run)
     if config.training.resume == "auto" and location:
-        return _read_resume_point(_fetch_if_remote(location, run))
+        return _read_resume_point(location)
     newest = find_newest_checkpoint(run.checkpoints) if location else None
-    if newest and location and newest.resolve() == Path(location).resolve():
+    if newest and parse_path(to_location(newest)) == location:
         return _read_resume_point(newest)
     if newest:
         raise CheckpointError(
             format_path(str(location)),
-            f"{run.path} contains its own checkpoints, the newest {newest.name}, which this run would mix with.",
+            f"{run.store} contains its own checkpoints, the newest {newest.name}, which this run would mix with.",
             "Choose a new run.dir, or set training.resume=auto to resume from the newest one.",
         )
-    origin = hide_secrets(location)
+    origin = hide_secrets(config.training.resume) if location else None
     unsaved = _check_without_checkpoint(run, origin)
     if location is None:
-        logger.warning("%s has no checkpoint yet: starting from the base model", run.path)
+        logger.warning("%s has no checkpoint yet: starting from the base model", run.store)
         return ResumePoint(unsaved=unsaved)
-    if config.checkpoint.mirror:
-        check_unused(config.checkpoint.mirror)
-    checkpoint = fetch_checkpoint(location, run.fetched) if get_scheme(location) else Path(location)
-    return _read_resume_point(checkpoint, origin=origin, unsaved=unsaved)
+    return _read_resume_point(location, origin=origin, unsaved=unsaved)
 
 
-def _fetch_if_remote(location: str, run: RunDir) -> Path:
-    if Path(location).parent == run.checkpoints:
-        return Path(location)
-    logger.info("%s has no checkpoint: downloading %s", run.path, format_path(location))
-    return fetch_checkpoint(location, run.checkpoints)
-
-
-def _read_resume_point(checkpoint: Path, *, origin: str | None = None, unsaved: Attempt | None = None) -> ResumePoint:
+def _read_resume_point(
+    checkpoint: AnyPath, *, origin: str | None = None, unsaved: Attempt | None = None
+) -> ResumePoint:
     meta = read_meta(checkpoint)
     return ResumePoint(checkpoint, meta.step, tuple(meta.attempts), origin, unsaved)
 
 
 def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None:
     """Checks that a run without a checkpoint may start again from `origin`. Returns `ResumePoint.unsaved`."""
-    if not run.uri and list_checkpoint_folders(run.checkpoints):
+    if not run.uri and list_checkpoint_folders(run.checkpoints):  # in object storage, it's an unfinished upload
         raise CheckpointError(str(run.checkpoints), "contains no complete checkpoint.", _START_AGAIN)
     if result := describe_existing_result(run):
         problem = f"has {result}, but no checkpoint to continue from. Starting again would replace its results."
-        raise RunDirError(format_path(run.uri or str(run.path)), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
+        raise RunDirError(str(run.store), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
     unsaved = _find_unsaved(run)
     if unsaved and unsaved.origin != origin:
         problem = f"contains a run that has started from {unsaved.origin or 'the base model'}."
-        raise RunDirError(str(run.path), problem, f"Continue it with training.resume=auto. Or: {_START_AGAIN}")
+        raise RunDirError(str(run.store), problem, f"Continue it with training.resume=auto. Or: {_START_AGAIN}")
     return unsaved
 
 
 def _find_unsaved(run: RunDir) -> Attempt | None:
     """Returns the last attempt of a run that has taken a step or generated a rollout. Any other run has nothing that
     new settings could mix with, for example after a model that did not fit into memory."""
-    has_steps = any(line["step"] for line in read_metrics(run.path))
+    has_steps = any(line["step"] for line in read_metrics(run.store))
     has_rollouts = any(path.is_file() and path.stat().st_size for path in run.rollouts.glob("*"))
-    attempts = read_attempts(run.path)
-    if attempts and (has_steps or has_rollouts) and not run.uri:
+    attempts = read_attempts(run.store)
+    if attempts and (has_steps or has_rollouts):
         return attempts[-1]
     return None
 

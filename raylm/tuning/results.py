@@ -155,7 +155,7 @@ def _export_best(run_dir: Path) -> bool:
     from raylm.training.export import read_export_source  # imports PyTorch
 
     try:
-        config, checkpoint = read_export_source(run_dir, "best")
+        config, checkpoint = read_export_source(RunDir(run_dir), "best")
         with watch_export(run_dir):
             return run_export(config, RunDir(run_dir), checkpoint).export_dir is not None
     except Exception as error:  # the sweep's other results are still valid

@@ -49,11 +49,11 @@ def _locate_source(model: str) -> ModelLocation:
     run = RunDir(Path(model).expanduser().resolve())
     exported = run.export / "config.json"
     newest = find_newest_checkpoint(run.checkpoints)
-    if newest and (not exported.is_file() or exported.stat().st_mtime < newest.stat().st_mtime):
+    if isinstance(newest, Path) and (not exported.is_file() or exported.stat().st_mtime < newest.stat().st_mtime):
         from raylm.training.export import export_run
 
         logger.info("exporting the model of %s", run.path)
-        export_run(run.path)
+        export_run(run)
     if is_adapter(str(run.adapter)) and not exported.is_file() and not (run.path / "config.json").is_file():
         remedy = f"{_suggest_merge(str(run.adapter))} --base UNQUANTIZED_MODEL"
         raise ModelError(model, "has only an adapter, as when the base model is quantized.", remedy)

@@ -226,11 +226,11 @@ def test_paths_can_contain_environment_variables(monkeypatch: pytest.MonkeyPatch
         "run.dir=$SCRATCH/a",
         "data.train=${SCRATCH}/b.json",
         "data.cache=$SCRATCH/c",
-        "checkpoint.mirror=s3://$SCRATCH",
+        "run.storage_path=s3://$SCRATCH",
     ]
     config = load_config(TrainConfig, BASE, [*settings, "data.template=$SCRATCH {input_text}"])
     assert (config.run.dir, config.data.train[0].path, config.data.cache) == ("/fast/a", "/fast/b.json", "/fast/c")
-    assert (config.checkpoint.mirror, config.data.template) == ("s3:///fast", "$SCRATCH {input_text}")
+    assert (config.run.storage_path, config.data.template) == ("s3:///fast", "$SCRATCH {input_text}")
     assert load_config(GenerateConfig, {"model": "$SCRATCH/m", "prompts": ["$SCRATCH"]}).model == "/fast/m"
     with pytest.raises(ConfigError, match=r"run\.dir: the environment variable \$SCRATSH is not set"):
         load_config(TrainConfig, BASE, ["run.dir=$SCRATSH/a"])

@@ -159,6 +159,7 @@ def test_the_copy_of_a_run_in_object_storage_is_there(
     def list_keys() -> list[str]:
         return [entry.key for entry in bucket.objects.all() if entry.size and "_MANIFEST" not in entry.key]
 
+    bucket.put_object(Key="runs/one/.raylm-run", Body=b"")
     bucket.put_object(Key="runs/one/datasets/.copying.1/chunk", Body=b"left by a killed process")
     assert start("one", stream("ab"), storage) == "ab"
     (first,) = list_keys()

@@ -21,7 +21,7 @@ NUM_KILLS = 2
 @pytest.mark.integration
 def test_killed_runs_end_bit_for_bit_like_one_that_was_not(tiny_model_dir: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.training.kill_series", str(tiny_model_dir), str(tmp_path / "killed")]
-    command += [str(NUM_KILLS), "7", str(tmp_path / "mirror")]
+    command += [str(NUM_KILLS), "7"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600, env=environment)
     assert done.returncode == 0, done.stderr[-3000:]

@@ -238,10 +238,3 @@ def test_a_condition_that_is_never_met_causes_a_warning(
     space = {"space.optimizer.weight_decay": {"choice": [0.1], "when": {"training.method": "lora"}}}
     make_trial_configs(settings, space).check()
     assert "space.optimizer.weight_decay is not used, because its `when` conditions are not met" in caplog.text
-
-
-@pytest.mark.parametrize("options", ["", "?region=eu-west-1&scheme=http"])
-def test_each_trial_has_its_own_mirror(settings: dict[str, Any], options: str) -> None:
-    trial_configs = make_trial_configs(settings, {"base.checkpoint.mirror": f"s3://bucket/sweep{options}"})
-    assert trial_configs.build(3, {}).checkpoint.mirror == f"s3://bucket/sweep/0003{options}"
-    assert make_trial_configs(settings).build(3, {}).checkpoint.mirror is None

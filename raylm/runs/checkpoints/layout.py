@@ -247,7 +247,7 @@ def remove_checkpoint(path: AnyPath) -> None:
 
 
 def check_fingerprint(
-    path: Path,
+    path: AnyPath,
     earlier: CheckpointMeta | Attempt,
     fingerprint: Mapping[str, Any],
     *,

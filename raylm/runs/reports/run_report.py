@@ -22,16 +22,14 @@ from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.pages.render import render, write_report
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import JsonlTail, read_events, read_metrics
+from raylm.runs.metrics import STARTING, JsonlTail, read_events, read_metrics
 from raylm.runs.reports.curves import build_panels, read_series
 from raylm.runs.reports.explain import extract_prompt_text
 from raylm.runs.reports.overview import LAST_PHASES, read_overview
 from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
-from raylm.utils.cluster import CONNECTING_TO_RAY, STARTING_RAY
 from raylm.utils.formatting import format_duration
 
-FIRST_PHASES = (STARTING_RAY, CONNECTING_TO_RAY)
 _MAX_EVALUATIONS = 50
 _MAX_WARNINGS = 50
 
@@ -44,12 +42,12 @@ class _Sample:
     completions: dict[str, str]
 
 
-def write_run_report(run_dir: Path) -> Path:
+def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     """Writes report.html into a run directory. The run may have failed or still be running.
 
     Returns the path of the page. Raises RunDirError if the folder is not a run directory.
     """
-    details = render_run_details(run_dir)
+    details = render_run_details(run_dir, uri=uri)
     config = _load_settings(run_dir)
     name = (config and config.metrics.run_name) or run_dir.name
     series = read_series(run_dir)
@@ -63,12 +61,13 @@ def write_run_report(run_dir: Path) -> Path:
     return write_report(run_dir, f"Run {name}", body, has_charts=True)
 
 
-def render_run_details(run_dir: Path, *, linked_name: str = "") -> str:
+def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
     """Returns the HTML of sample completions, outliers, settings, data, checkpoints and hosts.
 
+    uri: see `RunDir.uri`.
     linked_name: the name of the run in `raylm ui`, where steps are buttons. Raises RunDirError.
     """
-    run = RunDir(run_dir)
+    run = RunDir(run_dir, uri=uri)
     if not (run_dir / MARKER).is_file() or not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     check_run_format(run_dir)
@@ -114,10 +113,10 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
     """Returns the wall time of each phase, summed over all attempts. The time between two attempts is not counted."""
     lines = sorted((line for line in [*events, *metrics] if "time" in line), key=lambda line: line["time"])
     seconds: dict[str, float] = {}
-    phase = STARTING_RAY
+    phase = STARTING
     for line, following in pairwise(lines):
         phase = re.sub(r"^rollouts \d+ of \d+$", "generating rollouts", line.get("phase", phase))
-        if phase not in LAST_PHASES and following.get("phase") not in FIRST_PHASES:
+        if phase not in LAST_PHASES and following.get("phase") != STARTING:
             seconds[phase] = seconds.get(phase, 0.0) + following["time"] - line["time"]
     return seconds
 

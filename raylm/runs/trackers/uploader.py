@@ -22,7 +22,7 @@ from pydantic import JsonValue
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line, suggest_extra
-from raylm.runs.metrics import METRICS_FILE, JsonlTail
+from raylm.runs.metrics import METRICS_FILE, EventsWriter, JsonlTail, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
@@ -89,11 +89,22 @@ def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
     status = "failed"
     try:
         yield
+        EventsWriter(run_dir).write("sending metrics to trackers")
         status = "stopped" if RunDir(run_dir).stopped.is_file() else "finished"
     finally:
         for uploader in uploaders:
             uploader.end(status)
         join_uploaders(uploaders)
+
+
+def has_unsent_metrics(config: TrainConfig, run_dir: Path) -> bool:
+    """Returns whether a tracker in `metrics.report_to` lacks some of a run's metrics."""
+    last_steps = {name: line["step"] for line in read_metrics(run_dir) for name in line if name not in ("step", "time")}
+    for tracker_name in config.metrics.report_to:
+        sent = _read_state(tracker_name, config.metrics, run_dir)["sent"]
+        if any(sent.get(name, -1) < step for name, step in last_steps.items()):
+            return True
+    return False
 
 
 def start_uploaders(config: TrainConfig, run_dir: Path) -> list["Uploader"]:
@@ -131,17 +142,7 @@ class Uploader(threading.Thread):
         self._ended = threading.Event()
         self._status = ""
         self._file = run_dir / FOLDER / f"{tracker_name}.json"
-        metrics_config = config.metrics
-        servers = {
-            "wandb": metrics_config.wandb_or_default.entity,
-            "mlflow": metrics_config.mlflow_or_default.tracking_uri,
-        }
-        destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
-        self._state: dict[str, Any] = {"place": destination, "run_id": None, "sent": {}}
-        with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged
-            stored = json.loads(self._file.read_text())
-            if stored["place"] == destination:
-                self._state = stored
+        self._state = _read_state(tracker_name, config.metrics, run_dir)
         self.start()
 
     def end(self, status: str) -> None:
@@ -198,3 +199,16 @@ class Uploader(threading.Thread):
         self._state |= changes
         self._file.parent.mkdir(exist_ok=True)
         write_atomically(self._file, json.dumps(self._state))
+
+
+def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path) -> dict[str, Any]:
+    servers = {
+        "wandb": metrics_config.wandb_or_default.entity,
+        "mlflow": metrics_config.mlflow_or_default.tracking_uri,
+    }
+    destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
+    with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged
+        stored = json.loads((run_dir / FOLDER / f"{tracker_name}.json").read_text())
+        if stored["place"] == destination:
+            return dict(stored)
+    return {"place": destination, "run_id": None, "sent": {}}

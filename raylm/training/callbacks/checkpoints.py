@@ -3,6 +3,7 @@
 import contextlib
 import secrets
 import time
+from collections.abc import Callable
 
 import torch
 
@@ -13,7 +14,7 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.job import WorkerData
+from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
@@ -24,7 +25,8 @@ _POLL_S = 0.2
 class Checkpoints(Callback):
     """Requests checkpoints at intervals, and writes those that any callback requests."""
 
-    def __init__(self, data: WorkerData) -> None:
+    def __init__(self, data: WorkerData, store_history: Callable[[], None] = None) -> None:
+        self._store_history = store_history
         self._data = data
 
     def start(self, run: Run) -> None:
@@ -57,7 +59,7 @@ class Checkpoints(Callback):
             token=f"{int(strategy.sum_over_ranks(token)):015x}",
             keep_last=config.keep_last,
             keep_best=config.keep_best,
-            store_history=self._data.store_history,
+            store_history=self._store_history,
             step_file=job.run.saved_step,
         )
 
@@ -100,7 +102,7 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=tuple(self._data.find_window_start(run.step)),
+            window_start=self._data.find_window_start(run),
         )
         waits = run.is_over or not run.config.checkpoint.asynchronous
         self._writer.save(pieces, meta, last=waits)

@@ -1,7 +1,7 @@
 """Exports a checkpoint after the workers have released their GPUs, for runs and for sweeps.
 
 A local run exports in the driver. On a cluster, the driver may be on a head node with little memory, so a Ray task
-without GPUs exports instead. It prefers rank 0's node, which already has the base model and the checkpoint.
+without GPUs exports instead. It prefers rank 0's node, which already has the base model.
 """
 
 import socket
@@ -9,14 +9,11 @@ import threading
 import traceback
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ModelError, RaylmError
 from raylm.runs.checkpoints.layout import CONTENT, parse_checkpoint_step
-from raylm.runs.checkpoints.mirror import copy_results, fetch_checkpoint, is_copy
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
@@ -28,8 +25,8 @@ from raylm.training.launch.failures import describe_loss, explain_in_phase, reco
 from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
-from raylm.utils.filesystem import join_url
 from raylm.utils.placement import Node, Placement, list_nodes
+from raylm.utils.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -46,14 +43,12 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     Returns None if `export.enabled` is false or the user has stopped the run. If the export fails, marks the run as
     failed and raises the error.
     """
-    if not job.config.export.enabled or result.stopped == REQUESTED:
+    if not job.config.export.enabled or job.replay or result.stopped == REQUESTED:
         return None
     from raylm.training.export import select_checkpoint  # imports PyTorch
 
     EventsWriter(job.run.path).write(EXPORTING)
-    try:
-        if job.run.uri:  # `raylm export` needs the settings and attempts if this export fails
-            copy_results(job.run.path, job.run.uri, pattern="*")
+    with record_failure(job.run):
         _check_base_is_unchanged(job)
         checkpoint = select_checkpoint(job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
@@ -61,20 +56,15 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         start_step = job.attempts[-1].first_step if job.attempts else 0
         is_older = checkpoint != job.start_from and parse_checkpoint_step(checkpoint) < start_step
         return run_export(job.config, job.run, checkpoint, check_digests=is_older, node_id=result.node_id)
-    except Exception as error:
-        record_failure(job.run, error)
-        raise
 
 
 def run_export(
-    config: TrainConfig, run: RunDir, checkpoint: Path, *, check_digests: bool = True, node_id: str | None = None
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, check_digests: bool = True, node_id: str | None = None
 ) -> "ExportResult":
     """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
 
     check_digests: see `export_checkpoint`.
     node_id: the node to prefer.
-
-    If the run is in object storage, uploads the files and returns their URIs.
     """
     if not is_on_cluster():
         with _LOCAL_EXPORT:
@@ -110,7 +100,7 @@ def _check_base_is_unchanged(job: WorkerJob) -> None:
 
 
 def _export_on_cluster(
-    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, node_id: str | None
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, node_id: str | None
 ) -> "ExportResult":
     """Runs the task, and repeats it up to `cluster.max_failures` times if its process or its node is lost.
 
@@ -136,8 +126,7 @@ def _export_on_cluster(
             lost.append(node)
             if len(lost) > config.cluster.max_failures:
                 problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}"
-                where = f"a local copy of {run.uri}" if run.uri else run.path
-                remedy = f"The checkpoint is complete: run `raylm export` on {where}."
+                remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
             EventsWriter(run.path).write_message(
                 warning=f"The export was lost and starts again: {describe_loss(error)}"
@@ -152,7 +141,7 @@ def _export_on_cluster(
 
 
 def _export_in_task(
-    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, driver: "ActorHandle | None"
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, driver: "ActorHandle | None"
 ) -> "ExportResult":
     """Runs in the Ray task. driver: receives the progress and the log if this node has its own run directory."""
     import torch
@@ -168,7 +157,7 @@ def _export_in_task(
 
 
 def _export_here(
-    config: TrainConfig, run: RunDir, checkpoint: Path, check_digests: bool, *, is_driver: bool
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, *, is_driver: bool
 ) -> "ExportResult":
     import torch
 
@@ -177,24 +166,9 @@ def _export_here(
     try:
         # Loading a model draws random numbers, and the driver is the user's process.
         with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
-            if run.uri and checkpoint.parent == run.checkpoints:
-                stored = join_url(config.checkpoint.mirror or "", checkpoint.name)
-                if not is_copy(checkpoint, stored):
-                    fetch_checkpoint(stored, run.checkpoints)
-            exported = export_checkpoint(config, run, checkpoint, check_digests=check_digests)
+            return export_checkpoint(config, run, checkpoint, check_digests=check_digests)
     except Exception as error:
         explained = explain_in_phase(error, config, phase=EXPORTING, where=f"the export on {socket.gethostname()}")
         if explained is error:
             raise
         raise explained from None
-    adapter_dir = _upload(run, exported.adapter_dir)
-    return replace(exported, adapter_dir=adapter_dir, export_dir=_upload(run, exported.export_dir))
-
-
-def _upload(run: RunDir, folder: str | None) -> str | None:
-    """Copies an exported folder to the run's object storage, if it has one. Returns where users find the folder."""
-    if not (run.uri and folder):
-        return folder
-    uri = join_url(run.uri, Path(folder).name)
-    copy_results(Path(folder), uri)
-    return uri

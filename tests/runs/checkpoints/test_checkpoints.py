@@ -89,7 +89,7 @@ writer = CheckpointWriter(Path(sys.argv[1]))
 writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1, fingerprint={}))
 writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2, fingerprint={}))
 try:
-    writer.close()
+    writer.wait()
 except CheckpointError as error:
     print(error)
 """
@@ -192,7 +192,7 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
         assert find_newest_checkpoint(tmp_path) is None
         writers[rank].save(_pieces_of_three(rank), CheckpointMeta(4, {}))
     for writer in writers:
-        writer.close()
+        writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
     state = open_state(path, read_meta(path))
@@ -209,12 +209,12 @@ def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
     """Rank 1 of two has written its part, and rank 0 has died. The next group saves the same step."""
     dead = CheckpointWriter(tmp_path, rank=1, world_size=2, token="first")
     dead.save({"a": Piece(torch.zeros(2), 2, (4,))}, CheckpointMeta(1, {}))
-    dead.close()
+    dead.wait()
     assert len(list(tmp_path.iterdir())) == 1
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="second") for rank in (1, 0)]
     for rank, writer in ((1, writers[0]), (0, writers[1])):
         writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
-        writer.close()
+        writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
     assert open_state(path, read_meta(path))["a"].tolist() == [1, 1, 1, 1]
@@ -227,9 +227,9 @@ def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
     for rank, writer in enumerate(writers):
         writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
     with pytest.raises(CheckpointError, match=r"cannot be written: .*directory"):
-        writers[1].close()
+        writers[1].wait()
     with pytest.raises(CheckpointError, match=r"cannot be written: rank 1: .*directory"):
-        writers[0].close()
+        writers[0].wait()
     assert not list(tmp_path.iterdir())
 
 
@@ -240,7 +240,7 @@ def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
     for step in (1, 2):
         writer.save({"a": Piece(weights, 0, (3_000_000,))}, CheckpointMeta(step, {}))
         weights += 1
-    writer.close()
+    writer.wait()
     for step, value in ((1, 0.0), (2, 1.0)):
         path = tmp_path / f"step-{step:08d}"
         assert open_state(path, read_meta(path))["a"].unique().tolist() == [value]
@@ -267,7 +267,7 @@ def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
     for step, start in ((1, 1), (2, 0)):
         writer = CheckpointWriter(tmp_path)
         writer.save({"a": Piece(torch.ones(2), start, (4,))}, CheckpointMeta(step, {}), last=True)
-        writer.close()
+        writer.wait()
         path = tmp_path / f"step-{step:08d}"
         with pytest.raises(CheckpointError, match=r"lacks elements of a"):
             open_state(path, read_meta(path))["a"]

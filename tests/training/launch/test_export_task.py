@@ -11,7 +11,6 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from raylm.runs.checkpoints.mirror import copy_results
 from safetensors.torch import load_file, save_file
 
 import raylm
@@ -120,21 +119,6 @@ def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, mo
     last = find_checkpoint(job.run.checkpoints, 2)
     run_in_process(job.config, ROWS, start_from=last, start=2, evaluation=lambda: [ROWS.batch(range(8))])
     assert_has_weights(job.run.export, find_checkpoint(job.run.checkpoints, 1))
-
-
-def test_a_node_without_the_checkpoint_gets_it_from_object_storage(
-    job: WorkerJob, trained: Path, bucket: Any, tmp_path: Path
-) -> None:
-    mirror = "s3://data/run/checkpoints"
-    copy_results(job.run.checkpoints, mirror)
-    shutil.rmtree(job.run.checkpoints / "step-00000001")
-    config = job.config.model_copy(update={"checkpoint": job.config.checkpoint.model_copy(update={"mirror": mirror})})
-    stored = replace(job, config=config, run=replace(job.run, uri="s3://data/run"))
-    exported = export_trained_model(stored, WorkerResult(2, None))
-    assert exported is not None
-    assert (exported.step, exported.export_dir) == (1, "s3://data/run/export")
-    bucket.download_file("run/export/model.safetensors", str(tmp_path / "model.safetensors"))
-    assert_has_weights(tmp_path, trained / "checkpoints/step-00000001")
 
 
 def find_processes(title: str) -> list[psutil.Process]:

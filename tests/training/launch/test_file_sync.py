@@ -1,17 +1,8 @@
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import torch
-from raylm.runs.checkpoints.mirror import Mirror
-
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, open_state, read_meta
-from raylm.runs.checkpoints.state import Piece
-from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import EventsWriter, MetricsWriter, read_events, read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.training.launch.file_sync import FileChange, FileState, Receiver, list_changes
-from raylm.training.launch.ray_train import update_checkpoints
+from raylm.training.launch.file_sync import FileChange, FileState, Receiver, list_changes, read_states
 
 
 def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
@@ -19,7 +10,7 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
     there = tmp_path / "driver"
     here.mkdir()
     there.mkdir()
-    driver = Receiver(there)
+    driver = Receiver(RunDir(there))
     (here / "events.jsonl").touch()
     sent: dict[str, FileState] = {}
     driver.write(list(list_changes(here, sent)))
@@ -45,41 +36,9 @@ def test_the_driver_gets_only_what_is_new(tmp_path: Path) -> None:
     assert not list(list_changes(here, sent))
 
 
-def test_ranks_without_a_shared_folder_write_one_checkpoint(tmp_path: Path) -> None:
-    first = RunDir(tmp_path / "first")
-    second = RunDir(tmp_path / "second")
-    receiver = Receiver(first.path)
-
-    def send(path: Path) -> None:
-        receiver.write([FileChange(str(path.relative_to(second.path)), False, path.read_bytes())])
-        path.unlink()
-
-    writers = [
-        CheckpointWriter(first.checkpoints, rank=0, world_size=2),
-        CheckpointWriter(second.checkpoints, rank=1, world_size=2, send=send),
-    ]
-    for rank, writer in enumerate(writers):
-        writer.save({"a": Piece(torch.full((2,), rank), 2 * rank, (4,))}, CheckpointMeta(1, {}))
-    for writer in writers:
-        writer.wait()
-    [checkpoint] = list_checkpoints(first.checkpoints)
-    assert open_state(checkpoint, read_meta(checkpoint))["a"].tolist() == [0, 0, 1, 1]
-
-
-def _save(root: Path, step: int, value: int, address: Path | None = None) -> None:
-    writer = CheckpointWriter(root, mirror=Mirror(str(address), root) if address else None)
-    writer.save({"a": Piece(torch.full((2,), value), 0, (2,))}, CheckpointMeta(step, {}))
-    writer.close()
-
-
-def test_a_node_never_uses_its_checkpoints_of_an_older_run(tmp_path: Path) -> None:
-    address = tmp_path / "storage"
-    run = RunDir(tmp_path / "run", uri="unused")
-    _save(tmp_path / "other", 2, 5, address)
-    _save(run.checkpoints, 2, 7)
-    _save(run.checkpoints, 9, 7)
-    settings = SimpleNamespace(checkpoint=SimpleNamespace(mirror=str(address)), training=SimpleNamespace(resume="auto"))
-    job: Any = SimpleNamespace(run=run, config=settings)
-    update_checkpoints(job, run.checkpoints / "step-00000002")
-    [checkpoint] = list_checkpoints(run.checkpoints)
-    assert open_state(checkpoint, read_meta(checkpoint))["a"].tolist() == [5, 5]
+def test_files_of_an_earlier_attempt_are_not_sent(tmp_path: Path) -> None:
+    for name in ("failure.txt", "stopped.txt"):
+        (tmp_path / name).write_text("stale")
+    sent = read_states(tmp_path)
+    (tmp_path / "stopped.txt").write_text("new")
+    assert list(list_changes(tmp_path, sent)) == [FileChange("stopped.txt", False, b"new")]

@@ -1,0 +1,166 @@
+"""The end of a run: its last event, its report, and the result that `raylm.train` returns."""
+
+import json
+import logging
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from raylm.config.train import TrainConfig
+from raylm.models.export.probe import PROBE_FILE, parse_probe
+from raylm.runs.attempts import read_attempts
+from raylm.runs.control import NO_IMPROVEMENT
+from raylm.runs.metrics import (
+    EventsWriter,
+    JsonLine,
+    read_events,
+    read_latest_metrics,
+    read_metrics,
+    read_metrics_dataframe,
+)
+from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
+from raylm.runs.run_dir import MODEL_CONFIGS, SUMMARY_FILE, RunDir
+from raylm.training.job import WorkerResult
+from raylm.utils.display import ReadableResult
+from raylm.utils.filesystem import format_path, get_basename
+from raylm.utils.formatting import format_labeled
+from raylm.utils.remote_path import AnyPath, delete_path, parse_path, to_location
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from raylm.training.export import ExportResult
+
+logger = logging.getLogger(__name__)
+
+_REPORT_FILE = "report.html"
+
+
+@dataclass(frozen=True, slots=True)
+class TrainResult(ReadableResult):
+    """The result of `raylm.train`.
+
+    Example:
+        result = raylm.train("run.yaml")
+        result.metrics_dataframe.plot(x="step", y="train/loss", backend="plotly")
+    """
+
+    run_dir: str
+    """The run's folder or URI."""
+    export_dir: str | None
+    """Folder or URI of the exported model, or None if no model was exported."""
+    adapter_dir: str | None
+    """Folder or URI of the LoRA adapter, or None."""
+    steps: int
+    """Number of steps done. Fewer than planned if the run was stopped."""
+    stopped: str | None
+    """Why the run ended before its last step, or None."""
+    metrics: dict[str, float]
+    """The latest value of each metric, such as `train/loss` and `eval/loss`."""
+    data: dict[str, Any]
+    """Numbers of rows that were read, used and rejected, as in data.json."""
+    seconds: dict[str, float] = field(default_factory=dict)
+    """Wall time of each phase in events.jsonl."""
+    report: str = ""
+    """Path or URI of report.html."""
+    exported_step: int | None = None
+    """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
+    kept_ratio: float | None = None
+    """Fraction of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
+
+    @property
+    def metrics_dataframe(self) -> "pd.DataFrame":
+        """One row for each logged step, read from the run directory. The columns are `step`, `time` (Unix time) and the
+        metrics. A metric is NaN in steps in which it was not measured."""
+        return read_metrics_dataframe(parse_path(self.run_dir))
+
+    def __str__(self) -> str:
+        rows = []
+        if self.stopped:
+            change = " and a higher training.early_stopping_patience" if self.stopped == NO_IMPROVEMENT else ""
+            advice = f"Continue with training.resume=auto{change}."
+            rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
+        labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
+        if "train/reward" in self.metrics:  # the loss of a policy gradient says nothing
+            labels = {"reward": "train/reward", "evaluation": "eval/reward"}
+        rows += [(label, f"{self.metrics[key]:.4g}") for label, key in labels.items() if key in self.metrics]
+        if rejected := self.data["rejected"]:
+            reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
+            file = f"{format_path(self.run_dir)}/rejected.jsonl"
+            rows.append(("rejected rows", f"{sum(rejected.values())} ({reasons}), listed in {file}"))
+        rows += [("run directory", format_path(self.run_dir)), ("report", format_path(self.report))]
+        if self.export_dir:
+            best = "" if self.exported_step == self.steps else f" of {self.steps}: the best one (checkpoint.metric)"
+            rows += [("exported step", f"{self.exported_step}{best}"), ("model", format_path(self.export_dir))]
+        elif self.adapter_dir:
+            rows.append(("adapter", format_path(self.adapter_dir)))
+        return format_labeled(rows)
+
+
+def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None") -> TrainResult:
+    """Writes the last event and report.html, and returns the run's result."""
+    model = (exported.export_dir or exported.adapter_dir) if exported else None
+    write_end_event(run, result, model=model and format_path(model))
+    write_run_report(run.path, uri=run.uri)
+    return _read_result(run)
+
+
+def report_finished_run(run: RunDir) -> TrainResult:
+    """Returns the result of a run that was already finished, and leaves no trace of this start."""
+    logger.info("%s is already finished, so nothing changes", run.store)
+    delete_path(run.start)
+    return _read_result(run)
+
+
+def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = None) -> None:
+    """Writes the last event of an attempt. model: where it has exported its model."""
+    events = EventsWriter(run.path)
+    num_attempts = len(read_attempts(run.path))
+    if result.stopped:
+        events.write("stopped", model=model, steps=result.steps, num_attempts=num_attempts, reason=result.stopped)
+    else:
+        events.write("done", model=model, steps=result.steps, num_attempts=num_attempts)
+
+
+def read_end_event(run: RunDir) -> JsonLine | None:
+    """Returns the event that ended the latest attempt, or None if that attempt failed or was killed."""
+    num_attempts = len(read_attempts(run.path))
+    return next((event for event in read_events(run.path) if event.get("num_attempts") == num_attempts), None)
+
+
+def has_all_results(config: TrainConfig, run: RunDir) -> bool:
+    """Returns whether a run's latest attempt has ended, and its report, model and adapter are still there."""
+    end = read_end_event(run)
+    if end is None or not (run.path / _REPORT_FILE).is_file():
+        return False
+    if not config.export.enabled:
+        return True
+    has_adapter = not config.method.adapter or _find_model(run, run.adapter.name)
+    return bool(end["model"] and _find_model(run, get_basename(end["model"])) and has_adapter)
+
+
+def _find_model(run: RunDir, name: str) -> AnyPath | None:
+    folder = run.store / name
+    has_config = any((folder / file).is_file() for file in MODEL_CONFIGS)
+    return folder if has_config and (folder / PROBE_FILE).is_file() else None
+
+
+def _read_result(run: RunDir) -> TrainResult:
+    end = read_end_event(run)
+    assert end is not None
+    export = _find_model(run, run.export.name) if end["model"] else None
+    adapter = _find_model(run, run.adapter.name) if end["model"] else None
+    model = export or adapter
+    probe = parse_probe((model / PROBE_FILE).read_bytes()) if model else None
+    return TrainResult(
+        run_dir=to_location(run.store),
+        export_dir=to_location(export) if export else None,
+        adapter_dir=to_location(adapter) if adapter else None,
+        steps=end["steps"],
+        stopped=end.get("reason"),
+        metrics=read_latest_metrics(run.path),
+        data=json.loads((run.path / SUMMARY_FILE).read_text()),
+        seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
+        report=to_location(run.store / _REPORT_FILE),
+        exported_step=probe.step if probe else None,
+        kept_ratio=probe.kept_ratio if probe else None,
+    )

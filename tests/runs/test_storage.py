@@ -1,0 +1,175 @@
+"""Runs in object storage, and finished runs that are submitted again."""
+
+import itertools
+import json
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import pytest
+from torch import Tensor
+
+import raylm
+from raylm.errors import CheckpointError, RunDirError
+from raylm.runs.attempts import read_attempts
+from raylm.runs.checkpoints import shard
+from raylm.runs.metrics import read_metrics
+from raylm.training.callbacks import Callback, Run
+from raylm.training.callbacks.heartbeat import Heartbeat
+from raylm.training.result import TrainResult
+from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path
+from tests import in_process
+from tests.conftest import PAIRS, write_conversations
+from tests.training.support import Rows, make_config, run_in_process
+from tests.waiting import wait_until
+
+URI = "s3://data/runs/one"
+Train = Callable[..., TrainResult]
+
+
+@pytest.fixture
+def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pytest.MonkeyPatch) -> Train:
+    """Submits a run whose first step is its best. By default, each call has a new machine's empty cache."""
+    write_conversations(tmp_path / "rows.json", PAIRS)
+    settings = {
+        "model.path": str(tiny_model_dir),
+        "data": {"train": str(tmp_path / "rows.json"), "eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
+        "run": {"dir": "one", "storage_path": "s3://data/runs"},
+        "training": {"max_steps": 3, "global_batch_size": 1, "eval_interval_steps": 1, "resume": "auto"},
+        "checkpoint": {
+            "interval_steps": 1,
+            "keep_last": 1,
+            "asynchronous": False,
+            "metric": "train/epoch",
+            "mode": "min",
+        },
+        "metrics": {"log_interval_steps": 1, "report_to": []},
+        "export.which": "best",
+    }
+    machines = itertools.count()
+    monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
+
+    def submit(*overrides: str, machine: str = "") -> TrainResult:
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / (machine or f"machine-{next(machines)}")))
+        return in_process.train(settings, overrides)
+
+    return submit
+
+
+def read_files(root: AnyPath) -> dict[str, bytes]:
+    if isinstance(root, RemotePath):
+        return {name: (root / name).read_bytes() for name in root.list_sizes()}
+    return {str(path): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+
+def list_stored_steps() -> list[int]:
+    return [line["step"] for line in read_metrics(parse_path(URI)) if "train/loss" in line]
+
+
+def before_step(patch: pytest.MonkeyPatch, step: int, action: Callable[[], object]) -> None:
+    def call(callback: Callback, run: Run) -> None:
+        if run.step + 1 == step:
+            action()
+
+    patch.setattr(Heartbeat, "before_step", call)
+
+
+def test_another_machine_continues_with_the_history_and_the_best_checkpoint(train: Train, tmp_path: Path) -> None:
+    store = parse_path(URI)
+    at_checkpoint: dict[str, bytes] = {}
+
+    def crash() -> None:
+        at_checkpoint.update(read_files(store))
+        raise ValueError("crashed")
+
+    with pytest.MonkeyPatch.context() as patch:
+        before_step(patch, 3, crash)
+        with pytest.raises(ValueError, match="crashed"):
+            train(machine="first")
+    assert json.loads(at_checkpoint["metrics.jsonl"].splitlines()[-1])["step"] == 2
+    assert {"attempts.jsonl", "config.yaml", "events.jsonl", "rows"} <= {name.split("/")[0] for name in at_checkpoint}
+    assert "crashed" in (store / "failure.txt").read_text()
+
+    result = train()
+    assert (result.steps, result.exported_step) == (3, 1)
+    assert (result.run_dir, result.export_dir, result.report) == (URI, f"{URI}/export", f"{URI}/report.html")
+    assert result.metrics_dataframe["train/loss"].count() == 3
+    finished = read_files(store)
+    assert "failure.txt" not in finished
+    assert train() == result
+    assert read_files(store) == finished
+
+    assert train("training.max_steps=4", machine="first").exported_step == 1
+    assert list_stored_steps() == [1, 2, 3, 4], "the first machine's stale files replace nothing"
+    assert [attempt.first_step for attempt in read_attempts(store)] == [0, 2, 3]
+    assert not list(tmp_path.rglob("*.safetensors"))
+
+    (store / "export/README.md").write_bytes(b"mine")
+    assert raylm.export(URI, "last").export_dir == f"{URI}/export"
+    assert json.loads((store / "export/verify.json").read_text())["step"] == 4
+    assert in_process.replay(URI, 2).is_same
+
+    with pytest.raises(RunDirError, match=f"{URI}: contains another run"):
+        train("training.resume=null")
+    train("training.resume=null", "run.overwrite=true", "training.max_steps=1", "export.enabled=false")
+    assert list_stored_steps() == [1]
+    assert len(read_attempts(store)) == 1
+    assert read_files(store / "export") == {"README.md": b"mine"}
+
+
+def test_a_run_that_stopped_early_is_finished_unless_its_export_is_incomplete(train: Train, tmp_path: Path) -> None:
+    settings = (f"run.storage_path={tmp_path}", "training.early_stopping_patience=1")
+    result = train(*settings)
+    assert result.steps == 2
+    finished = read_files(tmp_path / "one")
+    assert train(*settings) == result
+    assert read_files(tmp_path / "one") == finished
+    delete_path(tmp_path / "one/export/config.json")
+    assert train(*settings).steps == 2
+    assert (tmp_path / "one/export/config.json").is_file()
+    assert train(*settings, "training.early_stopping_patience=5").steps == 3
+    write_conversations(tmp_path / "rows.json", PAIRS[::-1])
+    with pytest.raises(CheckpointError, match="data"):
+        train(*settings, "training.early_stopping_patience=5")
+
+
+def test_settings_are_compared_before_the_first_checkpoint(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_step(monkeypatch, 2, lambda: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        train("checkpoint.interval_steps=9", "export.which=last")
+    with pytest.raises(CheckpointError, match=rf"{URI}: .*run\.seed"):
+        train("run.seed=5")
+
+
+def test_a_job_stops_when_a_newer_one_takes_over(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_step(monkeypatch, 1, lambda: (parse_path(URI) / ".raylm-run").write_bytes(b"newer"))
+    with pytest.raises(CheckpointError, match="taken over by a newer job"):
+        train()
+    assert list_stored_steps() == []
+
+
+def test_a_prefix_with_other_files_is_never_overwritten(train: Train) -> None:
+    (parse_path(URI) / "config.yaml").write_bytes(b"mine")
+    with pytest.raises(RunDirError, match="not a run directory of raylm"):
+        train("training.resume=null", "run.overwrite=true")
+
+
+def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    beats: list[str] = []
+    serialize = shard.serialize_shard
+
+    def trickle(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
+        chunks = serialize(tensors)
+        for chunk in itertools.islice(chunks, 2):
+            beats.clear()
+            yield chunk
+            wait_until(lambda: beats, "the chunk counts as progress")
+            time.sleep(0.05)
+            assert beats == ["saves step 1"], "a stalled write is no progress"
+        yield from chunks
+
+    monkeypatch.setattr(shard, "serialize_shard", trickle)
+    monkeypatch.setattr("raylm.training.callbacks.checkpoints._POLL_S", 0.01)
+    monkeypatch.setattr(Heartbeat, "_record_heartbeat", lambda _, activity: beats.append(activity))
+    run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_steps=1"), Rows())
+    assert beats
