@@ -14,6 +14,7 @@ from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.errors import ConfigError
 from raylm.utils.formatting import join_names
 from raylm.utils.ray_jobs import check_outlasts_job
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.train import TrainConfig
@@ -132,7 +133,7 @@ def _convert(options: Namespace) -> None:
         raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
     else:
         data_config = load_config(DataConfig, {}, [f"train={options.source}"])
-    num_rows = convert_dataset(data_config, Path(options.target))
+    num_rows = convert_dataset(data_config, to_local_path(options.target))
     print(
         json.dumps({"rows": num_rows, "target": options.target})
         if options.json

@@ -22,7 +22,7 @@ def add(commands: Commands) -> None:
     evaluate = add_command(
         commands, "evaluate", _evaluate, "evaluate a model on tasks or datasets, and compare it with another one"
     )
-    evaluate.add_argument("model", nargs="?", help="run directory, hub id, folder or GGUF file")
+    evaluate.add_argument("model", nargs="?", help="run directory, hub id, folder, URI or GGUF file")
     evaluate.add_argument("--against", metavar="MODEL", help="model to compare with, such as the base model")
     evaluate.add_argument("--compare", nargs=2, metavar=("OLD", "NEW"), help="compare two folders with results")
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)

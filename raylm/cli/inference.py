@@ -18,7 +18,7 @@ def add(commands: Commands) -> None:
         _generate,
         "batch inference: generate completions for prompts or a dataset; continues after an interruption",
     )
-    generate.add_argument("model", help="hub id, folder, or GGUF file")
+    generate.add_argument("model", help="hub id, folder, URI, or GGUF file")
     generate.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use")
     generate.add_argument(
         "prompts", nargs="*", help="prompts, and settings such as max_tokens=100", metavar="PROMPT|key=value"

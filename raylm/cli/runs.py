@@ -4,14 +4,16 @@ import argparse
 import dataclasses
 import json
 from argparse import Namespace
-from pathlib import Path
 from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_overrides
 from raylm.errors import ConfigError, suggest_name
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
+from raylm.utils.filesystem import get_scheme
 from raylm.utils.formatting import format_percent
+from raylm.utils.remote_path import copy_file, parse_path
+from raylm.utils.urls import to_local_path
 
 
 def add(commands: Commands) -> None:
@@ -49,14 +51,14 @@ def add(commands: Commands) -> None:
     replay.add_argument("--step", type=int, required=True, help="the step to repeat")
     add_overrides(replay)
     runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
-    runs.add_argument("folder", nargs="?", default="runs", help="folder with runs (default: runs)")
+    runs.add_argument("folder", nargs="?", default="runs", help="folder or URI with runs (default: runs)")
     runs.add_argument(
         "--sort", default="date", metavar="KEY", help="sort by a key of --json such as eval_loss, smallest first"
     )
     runs.add_argument("--of", metavar="MODEL", help="print the run that has made the model or adapter in this folder")
     runs.add_argument("--settings", action="store_true", help="also list the settings in which the runs differ")
     report = add_command(commands, "report", _write_report, "write report.html of a run, also while it is in progress")
-    report.add_argument("run_dir", metavar="RUN", help="run directory")
+    report.add_argument("run_dir", metavar="RUN", help="run directory or URI")
 
 
 def _parse_step(text: str) -> int | str:
@@ -175,15 +177,15 @@ def _list_runs(options: Namespace) -> None:
         summarize_runs,
     )
 
-    folder = Path(options.folder).expanduser()
+    folder = parse_path(options.folder) if get_scheme(options.folder) else to_local_path(options.folder)
     if options.of:
-        run, step = find_origin(Path(options.of).expanduser(), folder)
+        run, step = find_origin(parse_path(options.of), folder)
         print(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
         return
     if options.sort not in SORT_KEYS:
         raise ConfigError("--sort", f"{options.sort} is not a key of --json.", suggest_name(options.sort, SORT_KEYS))
     summaries = summarize_runs(folder, sort=options.sort)
-    differences = compare_runs([Path(summary.run_dir) for summary in summaries])
+    differences = compare_runs([parse_path(summary.run_dir) for summary in summaries])
     if options.json:
         print(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
         return
@@ -197,6 +199,11 @@ def _list_runs(options: Namespace) -> None:
 
 def _write_report(options: Namespace) -> None:
     from raylm.runs.reports.run_report import write_run_report
+    from raylm.runs.storage import open_existing_run
 
-    page = str(write_run_report(Path(options.run_dir).expanduser()))
+    with open_existing_run(options.run_dir) as run:
+        file = write_run_report(run.path, uri=run.uri)
+        if run.uri:
+            copy_file(file, run.store / file.name)
+        page = str(run.store / file.name)
     print(json.dumps({"html": page}) if options.json else page)

@@ -4,26 +4,26 @@ import dataclasses
 import json
 import sys
 from argparse import Namespace
-from pathlib import Path
 from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
 from raylm.errors import ConfigError, ModelError
 from raylm.utils.formatting import join_names
+from raylm.utils.urls import to_local_path
 
 
 def add(commands: Commands) -> None:
     """Declares serve, deploy, verify and chat."""
     serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API")
-    serve.add_argument("model", help="hub id, folder, run directory, GGUF file, or YAML configuration")
+    serve.add_argument("model", help="hub id, folder, run directory, URI, GGUF file, or YAML configuration")
     serve.add_argument("--adapter", metavar="DIR", help="LoRA adapter to serve with the model")
     serve.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
     )
     add_overrides(serve, "raylm.config.serving:ServeConfig")
     deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade an application")
-    deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, GGUF file, or YAML configuration")
+    deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, URI, GGUF file, or YAML configuration")
     others = deploy.add_mutually_exclusive_group()
     others.add_argument("--status", action="store_true", help="list raylm's applications, or the one of app_name=NAME")
     others.add_argument("--delete", action="store_true", help="delete an application")
@@ -158,7 +158,7 @@ def _chat(options: Namespace) -> None:
     from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf
 
     if needs_llama_cpp(options.target):
-        with serve_gguf(Path(options.target).expanduser()) as url:
+        with serve_gguf(to_local_path(options.target)) as url:
             chat_in_terminal(url, **chat_options)
         return
     from raylm.config.serving import load_serve_config

@@ -19,6 +19,7 @@ from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
 from raylm.schemas import list_schemas, locate_schema
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
+from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
 
@@ -91,16 +92,16 @@ def _train(options: Namespace) -> None:
         print(json.dumps(dataclasses.asdict(result)))
         return
     print(result)
-    if result.export_dir and "://" not in result.export_dir:
-        print(f"try it          {_suggest_command(Path(result.run_dir), Path(result.export_dir))}")
+    if result.export_dir:
+        print(f"try it          {_suggest_command(parse_path(result.export_dir))}")
 
 
-def _suggest_command(run_dir: Path, export_dir: Path) -> str:
+def _suggest_command(export_dir: AnyPath) -> str:
     """Returns a command that uses the model of a run."""
-    shown_dir = run_dir.relative_to(Path.cwd()) if run_dir.is_relative_to(Path.cwd()) else run_dir
+    shown_dir = hide_secrets(to_location(export_dir.parent)).removeprefix(f"{Path.cwd()}/")
     if has_score_head(read_json(export_dir / "config.json").get("architectures")):
-        return shlex.join(["raylm", "score", str(shown_dir), "data=FILE", "output=scores.jsonl"])
-    return shlex.join(["raylm", "chat", str(shown_dir)])
+        return shlex.join(["raylm", "score", shown_dir, "data=FILE", "output=scores.jsonl"])
+    return shlex.join(["raylm", "chat", shown_dir])
 
 
 def _plan(options: Namespace) -> int:

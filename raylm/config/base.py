@@ -19,7 +19,7 @@ from pydantic import (
 
 from raylm.errors import ConfigError
 from raylm.utils.imports import ObjectName, is_object_name, name_object
-from raylm.utils.urls import hide_secrets
+from raylm.utils.urls import check_not_mangled, hide_secrets, to_local_path
 
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
@@ -52,8 +52,23 @@ def _expand_variables(path: str) -> str:
     return path
 
 
-Location = Annotated[str, AfterValidator(_expand_variables)]
+def _validate_with(check: Callable[[str], object]) -> AfterValidator:
+    """Returns a validator that reports the ConfigError of `check` under the setting's name."""
+
+    def validate(path: str) -> str:
+        try:
+            check(path)
+        except ConfigError as error:
+            raise ValueError(f"{error.problem} {error.remedy}".rstrip(".")) from None
+        return path
+
+    return AfterValidator(validate)
+
+
+Location = Annotated[str, AfterValidator(_expand_variables), _validate_with(check_not_mangled)]
 """A path, a URL or a model, with environment variables such as `$SCRATCH/runs`."""
+LocalPath = Annotated[Location, _validate_with(to_local_path)]
+"""A Location that can't be a URL."""
 
 
 def is_code_object(value: object) -> bool:
@@ -80,8 +95,8 @@ def _accept_object(value: object, validate_text: ValidatorFunctionWrapHandler) -
 
 ACCEPT_OBJECT = WrapValidator(_accept_object)
 """Lets a setting that names code, as `file.py:name`, also accept the object itself (utils/imports.py)."""
-CodeLocation = Annotated[Location, ACCEPT_OBJECT]
-"""A Location that can name a function or a class, or be one."""
+CodeLocation = Annotated[LocalPath, ACCEPT_OBJECT]
+"""A LocalPath that can name a function or a class, or be one."""
 
 
 def map_values(value: Any, change: Callable[[Any], Any]) -> Any:

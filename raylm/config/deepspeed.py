@@ -11,7 +11,6 @@ import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from pydantic import JsonValue, ValidationError
@@ -21,6 +20,7 @@ from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig
 from raylm.errors import ConfigError
+from raylm.utils.urls import to_local_path
 
 logger = logging.getLogger(__name__)
 
@@ -275,7 +275,7 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
 
 def _read_json(path: str) -> dict[str, Any]:
     try:
-        content = json.loads(Path(path).expanduser().read_text())
+        content = json.loads(to_local_path(path).read_text())
     except (OSError, ValueError) as error:
         raise ConfigError("deepspeed.config", f"{path} cannot be read as JSON: {error}.", "Check the path.") from None
     if not isinstance(content, dict):

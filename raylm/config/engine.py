@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.errors import ConfigError
+from raylm.utils.urls import to_local_path
 
 _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|api.?key|authorization)", re.I)
 """Matches names of arguments whose values are probably secrets."""
@@ -35,7 +36,7 @@ def _iter_key_paths(value: JsonValue | Mapping[str, Any] | tuple[JsonValue, ...]
 
 
 def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) -> None:
-    """Raises ConfigError for a key with dashes, one that has its own setting in raylm, or a secret.
+    """Raises ConfigError for a key with dashes, one that has its own setting in raylm, a URI for a path, or a secret.
 
     reserved: vLLM's name -> the setting of raylm.
     """
@@ -44,6 +45,8 @@ def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) ->
             raise ConfigError(f"engine.{key}", "has dashes.", f"Write engine.{key.replace('-', '_')}.")
         if key in reserved:
             raise ConfigError(f"engine.{key}", "has its own setting.", f"Set {reserved[key]} instead.")
+        if _PATH_KEY.fullmatch(key) and isinstance(engine[key], str):
+            to_local_path(engine[key])
     check_no_secrets(engine, "engine")
 
 

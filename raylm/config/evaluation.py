@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, LocalPath, Location
 from raylm.config.data import EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
@@ -81,9 +81,9 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Tasks whose accuracy is measured during training, when the loss on `data.eval` is. The metric is
     `eval/TASK/accuracy`. Only tasks with choices are possible."""
 
-    tasks: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = Field(min_length=1)
+    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = Field(min_length=1)
     """Names of tasks, and YAML files with your own ones (docs/evaluation.md)."""
-    task_data: Location | None = None
+    task_data: LocalPath | None = None
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
     limit: int | None = Field(default=100, ge=1)
     """Maximum number of questions per task."""
@@ -102,13 +102,13 @@ class EvaluateConfig(ActorPlacementConfig):
     against: Annotated[Location, Field(min_length=1)] | None = None
     """Second model, such as the base model. Both answer the same questions, and the report has the
     differences."""
-    tasks: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
+    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = ()
     """Names of tasks (docs/evaluation.md lists them), YAML files with your own ones, and tasks of lm-evaluation-harness
     such as `lm_eval:mmlu`."""
     suite: Literal["lmflow"] | None = None
     """Adds a group of tasks. `lmflow`: the commonsense and math tasks of the LMFlow Benchmark; set `data` for its chat
     and instruction parts."""
-    task_data: Location | None = None
+    task_data: LocalPath | None = None
     """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
     data: EvalSources = ()
     """Datasets in any format that `data.train` accepts, for the loss on their assistant turns. Default without tasks:
@@ -131,7 +131,7 @@ class EvaluateConfig(ActorPlacementConfig):
     trained on out of a comparison."""
     limit: int | None = Field(default=None, ge=1)
     """Maximum number of rows per task or dataset. They are spread evenly over the file."""
-    output: Location = "runs/evals"
+    output: LocalPath = "runs/evals"
     """Folder for the results. It has a folder for each model with a JSON Lines file for each task."""
     overwrite: bool = False
     """Replace results of another version of the model, the data or the task. Results that are still valid are kept."""
@@ -198,7 +198,7 @@ class JudgeConfig(BaseConfig):
     """Further parameters of the requests. Remove temperature with {} if the judge does not support it."""
     num_requests: int = Field(default=8, ge=1)
     """Number of requests at the same time."""
-    output: Location = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
+    output: LocalPath = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
     """JSON Lines file for the verdicts with their reasons."""
     overwrite: bool = False
     """Replace verdicts about other completions or by another judge."""

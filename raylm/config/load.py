@@ -17,7 +17,7 @@ from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_js
 from raylm.config.migration import SERVER_ONLY, find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
 from raylm.utils.ray_jobs import make_job_paths_relative
-from raylm.utils.urls import hide_secrets
+from raylm.utils.urls import hide_secrets, to_local_path
 
 ConfigT = TypeVar("ConfigT", bound=BaseConfig)
 Overrides = Sequence[str] | Mapping[str, Any]
@@ -36,7 +36,7 @@ def load_config(
     tree: dict[str, Any] = {}
     if isinstance(source, str | os.PathLike):
         where = os.fspath(source)
-        _merge(tree, read_yaml(Path(source)), config_class)
+        _merge(tree, read_yaml(to_local_path(source)), config_class)
     else:
         where = config_class.__name__
         _merge(tree, source, config_class)

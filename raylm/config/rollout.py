@@ -6,7 +6,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import BeforeValidator, Field, field_validator
 
-from raylm.config.base import ACCEPT_OBJECT, CodeLocation, Location
+from raylm.config.base import ACCEPT_OBJECT, CodeLocation, LocalPath, Location
 from raylm.config.data import wrap_in_list, wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
@@ -27,8 +27,8 @@ _RESERVED_ENGINE_ARGS = {
 class RewardConfig(ActorPlacementConfig):
     """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
-    path: CodeLocation = Field(min_length=1)
-    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run directory or model folder. In
+    path: Annotated[Location, ACCEPT_OBJECT] = Field(min_length=1)
+    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run, a model folder or a URI. In
     Python, also the function itself."""
     weight: float = 1.0
     """Factor of its rewards in the sum over all sources."""
@@ -112,7 +112,7 @@ class RolloutConfig(ActorPlacementConfig):
     """Maximum fraction of rollouts without a reward, for example because a function failed, as the mean of 8 generation
     batches or evaluations. The run stops above it, or if no rollout of a generation batch has a reward, but not because
     of a single call. 0: it stops at the first such rollout. 1: it never stops."""
-    replay: Location | None = None
+    replay: LocalPath | None = None
     """Run directory of an earlier run. Its recorded rollouts are trained on again, without generating any. No engine is
     started, unless `data.eval` needs one."""
 

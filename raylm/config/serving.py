@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, Location, ValueT
+from raylm.config.base import BaseConfig, LocalPath, Location, ValueT
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
 from raylm.config.placement import ActorPlacementConfig
@@ -31,6 +31,7 @@ def _make_absolute(location: str) -> str:
 
 
 AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make_absolute)]
+AbsolutePath = Annotated[LocalPath, Field(min_length=1), AfterValidator(_make_absolute)]
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
@@ -124,7 +125,7 @@ class ModelArgs(ActorPlacementConfig):
     """One LoRA adapter to serve in addition to the model: a PEFT adapter folder or its URI (s3://, gs://, …).
     Clients request it as MODEL:NAME or NAME, where NAME is the last part of the path."""
     adapters: AbsoluteLocation | None = None
-    """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or a local folder of runs. Each is served
+    """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or runs. Each is served
     under its name."""
     max_loras: int = Field(default=8, ge=1)
     """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
@@ -184,7 +185,7 @@ class ServeArgs(ModelArgs):
     gateway: Literal["auto", "always"] = "auto"
     """Separate process that receives requests and forwards them to the engines. `auto` starts it if it is needed: with
     several models, or limits that apply to several replicas together."""
-    api_key_file: Literal["none"] | AbsoluteLocation | None = None
+    api_key_file: Literal["none"] | AbsolutePath | None = None
     """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
     YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
     `none`: no key, also in an upgrade of a server that had one."""
@@ -236,9 +237,9 @@ class ServeConfig(ServeArgs):
     """Process that listens on the port: `haproxy` (sends requests directly to the replicas) or `python` (Ray Serve's
     proxy). `auto` selects HAProxy if it is installed and can reach the replicas: on a single node, or if `host` is not
     a loopback address."""
-    tls_cert_file: AbsoluteLocation | None = None
+    tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
-    tls_key_file: AbsoluteLocation | None = None
+    tls_key_file: AbsolutePath | None = None
     """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
     """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""

@@ -58,7 +58,7 @@ class ModelConfig(BaseConfig):
     """The base model."""
 
     path: Location = Field(min_length=1)
-    """Hub id, folder or GGUF file."""
+    """Hub id, folder, URI (`s3://bucket/model`) or GGUF file."""
     revision: str | None = None
     """Branch, tag or commit on the hub."""
     trust_remote_code: bool = False

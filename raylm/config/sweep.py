@@ -18,7 +18,7 @@ from pydantic import (
     model_validator,
 )
 
-from raylm.config.base import BaseConfig, Location, ValueT, name_objects
+from raylm.config.base import BaseConfig, LocalPath, ValueT, name_objects
 from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.placement import WorkerPlacementConfig
@@ -187,11 +187,11 @@ class SweepConfig(BaseConfig):
         config = raylm.SweepConfig(base="run.yaml", space={"lora.rank": (ranks,)}, budget=raylm.BudgetConfig(trials=2))
     """
 
-    base: Location | Annotated[dict[str, Any], AfterValidator(name_objects)]
+    base: LocalPath | Annotated[dict[str, Any], AfterValidator(name_objects)]
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
-    dir: Location = Field(default="runs/sweep", min_length=1)
+    dir: LocalPath = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
     space: Space = Field(min_length=1)
     """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, CodeLocation, Location
+from raylm.config.base import BaseConfig, CodeLocation, LocalPath, Location
 from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
@@ -297,7 +297,7 @@ class DeepspeedConfig(BaseConfig):
     """Keep the optimizer state in host memory and update the weights there (stages 1 to 3)."""
     offload_param: bool = False
     """Keep the sharded weights in host memory (stage 3)."""
-    config: Location | dict[str, Any] | None = None
+    config: LocalPath | dict[str, Any] | None = None
     """Your own DeepSpeed configuration: path of a JSON file, or its content. It selects
     `training.strategy=deepspeed`. Its stage, offloading, precision, batch sizes, optimizer and scheduler apply unless
     you set other ones (docs/training.md)."""

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
-from raylm.config.serving import AbsoluteLocation
+from raylm.config.serving import AbsolutePath
 
 _NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
 AUTHORITY = re.compile(rf"(?P<name>{_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
@@ -46,7 +46,7 @@ class UiConfig(BaseConfig):
         config = raylm.UiConfig(folder="runs", servers=("http://127.0.0.1:8000",), read_only=True)
     """
 
-    folder: AbsoluteLocation = Field(default="runs", validate_default=True)
+    folder: AbsolutePath = Field(default="runs", validate_default=True)
     """Folder with the runs. Uploads and new runs are written to it. On a cluster, all nodes must share it."""
     read_only: bool = False
     """Refuse uploads, and requests that start, stop or resume a run."""
@@ -55,12 +55,12 @@ class UiConfig(BaseConfig):
     SmolLM2-135M-Instruct."""
     servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
     """URLs of the servers that the chat may use, such as http://127.0.0.1:8000."""
-    server_key_files: Annotated[tuple[Literal["none"] | AbsoluteLocation, ...], BeforeValidator(wrap_in_list)] = ()
+    server_key_files: Annotated[tuple[Literal["none"] | AbsolutePath, ...], BeforeValidator(wrap_in_list)] = ()
     """Files with the API keys of `servers`: one for all, or one for each, with `none` for a server without a key.
     Default: the key in the environment variable VLLM_API_KEY, if set."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum size of an uploaded file in MiB."""
-    token_file: AbsoluteLocation | None = None
+    token_file: AbsolutePath | None = None
     """File with the token, which then stays the same after a restart. If it does not exist, it is created with a random
     token. Default: a new token at each start."""
     allowed_hosts: Annotated[
@@ -77,20 +77,13 @@ class UiConfig(BaseConfig):
     """Address to listen on."""
     port: int = Field(default=8300, ge=1, le=65535)
     """Port to listen on."""
-    tls_cert_file: AbsoluteLocation | None = None
+    tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS."""
-    tls_key_file: AbsoluteLocation | None = None
+    tls_key_file: AbsolutePath | None = None
     """Private key (PEM, without passphrase) of the certificate."""
     cluster_address: str | None = None
     """Address of the Ray cluster that runs are submitted to. Default: the cluster of RAY_ADDRESS or of the current Ray
     job; otherwise runs are processes on this machine."""
-
-    @field_validator("folder")
-    @classmethod
-    def check_folder(cls, folder: str) -> str:
-        if "://" in folder:
-            raise ValueError("is a URI. Set it to a folder")
-        return folder
 
     @model_validator(mode="after")
     def check_tls(self) -> Self:

@@ -4,7 +4,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location
+from raylm.config.base import BaseConfig, LocalPath, Location
 from raylm.config.data import Sources
 from raylm.config.shared import ModelConfig
 
@@ -18,7 +18,7 @@ class VocabularyConfig(BaseConfig):
 
     model: Location = Field(min_length=1)
     """Model to extend: hub id, folder or GGUF file."""
-    output: Location = Field(min_length=1)
+    output: LocalPath = Field(min_length=1)
     """Folder for the extended model. It must not exist, or be empty."""
     revision: str | None = None
     """Branch, tag or commit on the hub."""

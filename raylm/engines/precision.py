@@ -12,6 +12,7 @@ from raylm.models.export.comparison import compute_rms_distance
 from raylm.models.export.probe import MIN_KEPT_RATIO, PROBE_FILE, Probe, read_probe
 from raylm.models.folder import fetch_model_files, read_config_json
 from raylm.utils.formatting import format_percent
+from raylm.utils.remote_path import parse_path
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     if not probe.loses_change_in(SHORT_NAMES[dtype]):
         return
     remedy = _advise_dtype(probe)
-    adapter = Path(model).with_name("adapter")
+    adapter = parse_path(model).parent / "adapter"
     if _works_in_fp16(read_probe(adapter)):
         remedy += f", or use the base model with adapter={adapter} dtype=float16"
     kept = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])

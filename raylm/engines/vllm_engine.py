@@ -16,9 +16,11 @@ from raylm.config.shared import ModelConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.precision import needs_more_than_bf16
 from raylm.errors import ConfigError, ModelError, suggest_extra, suggest_name
-from raylm.models.folder import ONLY_PICKLE, read_config_json
+from raylm.models.download import ONLY_PICKLE
+from raylm.models.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
+from raylm.utils.filesystem import get_scheme
 from raylm.utils.sockets import shorten_for_socket
 from raylm.utils.urls import HUB_TIMEOUT_S
 
@@ -105,12 +107,12 @@ def check_vllm(model: str) -> None:
 def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
     """Raises ModelError if a model of the hub has only pickle files, which vLLM would load.
 
-    model: a folder is not checked again (`locate_model`).
+    model: a folder or URI is not checked again (`locate_model`).
     engine: the options under vLLM's names.
     """
     from huggingface_hub import HfApi
 
-    if Path(model).is_dir():
+    if get_scheme(model) or Path(model).is_dir():
         return
     reason = "its response has no files"
     try:

@@ -55,7 +55,7 @@ from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
 from raylm.evaluation.settings import add_default_data, locate_model_files, prefer_own_template, share_system_prompt
 from raylm.evaluation.tasks import load_tasks
-from raylm.evaluation.training_rows import convert_questions, convert_rows, find_run
+from raylm.evaluation.training_rows import convert_questions, convert_rows
 from raylm.evaluation.verdicts import Check
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.progress import ProgressLogger
@@ -69,10 +69,10 @@ from raylm.models.folder import (
     resolve_model_folder,
 )
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
-from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import find_run, open_existing_run
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import get_scheme
+from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import list_nodes, plan_replica_gpus, sum_resource
 
@@ -243,11 +243,13 @@ def _derive_folder_name(model: str) -> str:
     """Returns the name of a model's folder: `runs/tiny/export` becomes tiny, `org/model` becomes model."""
     if is_server_url(model):
         model = model.partition("#")[2]
+    elif get_scheme(model):
+        model = format_path(model)
     parts = [part for part in re.split(r"[/\\]", model.removesuffix(".gguf")) if part not in _GENERIC_NAMES]
     return re.sub(r"[^\w.-]+", "_", parts[-1] if parts else "model")
 
 
-def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequence[Job]) -> None:
+def _search_run(config: EvaluateConfig, location: str, folder: Path, jobs: Sequence[Job]) -> None:
     """Stores the rows that nearly repeat a training row of a run in the folder of its results."""
     tasks = {}
     for job in jobs:
@@ -255,7 +257,8 @@ def _search_run(config: EvaluateConfig, run: RunDir, folder: Path, jobs: Sequenc
             tasks[job.name] = convert_rows(job.source_rows, job.files, config.role_map)
         else:
             tasks[job.name] = convert_questions(job.rows)
-    store_near_duplicates(run, folder, tasks, config.cluster_address)
+    with open_existing_run(location) as run:
+        store_near_duplicates(run, folder, tasks, config.cluster_address)
 
 
 def _check_server(config: EvaluateConfig, url: str, jobs: Sequence[Job]) -> None:

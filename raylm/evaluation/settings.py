@@ -3,7 +3,6 @@ system prompt."""
 
 import logging
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from raylm.config.data import DataConfig
@@ -15,7 +14,8 @@ from raylm.evaluation.api_client import is_server_url, strip_url_secrets
 from raylm.evaluation.server_scorer import ServedModel
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.template_defaults import read_default_system
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.storage import find_run, open_existing_run
 from raylm.utils.ray_jobs import warn_about_job_files
 
 logger = logging.getLogger(__name__)
@@ -25,9 +25,10 @@ def add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     """Adds the run's validation set and data settings if there is nothing else to evaluate. Raises ConfigError."""
     if config.tasks or config.data or config.suite:
         return config
-    folder = Path(config.model).expanduser()
-    runs = [RunDir(path) for path in (folder, folder.parent) if (path / CONFIG_FILE).is_file()]
-    data_config = runs[0].read_data_config() if runs else None
+    data_config = None
+    if not is_server_url(config.model) and (location := find_run(config.model)):
+        with open_existing_run(location, [CONFIG_FILE]) as run:
+            data_config = run.read_data_config()
     if data_config is None or not data_config.eval:
         raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
     warn_about_job_files(source.path for source in data_config.eval)

@@ -7,7 +7,6 @@ read from the data files, which must still have the same content.
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
@@ -21,9 +20,8 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.errors import DataError, RaylmError, RunDirError
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks
-from raylm.models.folder import find_exported_model
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
-from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.run_dir import RunDir
 
 logger = logging.getLogger(__name__)
 
@@ -37,13 +35,6 @@ class EvaluatedRows:
 
     rows: list[ComparedRow]
     has_template: bool = False
-
-
-def find_run(model: str) -> RunDir | None:
-    """Returns the run of a model that is a run directory, a sweep, or a file or folder in a run directory."""
-    path = Path(find_exported_model(model)).expanduser()
-    folders = (path, path.parent) if path.exists() else ()
-    return next((RunDir(folder) for folder in folders if (folder / MARKER).is_file()), None)
 
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
@@ -90,7 +81,7 @@ def search_training_rows(
         files = list_files(config.data.train, "data.train of the run")
         with open_texts(files, config.data, address=address) as texts:
             _check_unchanged(run, stages, texts)
-            logger.info("%s: searching its training rows for near duplicates", run.path)
+            logger.info("%s: searching its training rows for near duplicates", run.store)
             # The records of online training name rollouts, so all its prompts count.
             keys = None if config.objective.is_online else _read_trained_keys(run)
             search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
@@ -105,7 +96,7 @@ def _list_complete_stages(run: RunDir) -> list[Stage]:
     """Raises RunDirError unless the run has records of all its steps."""
     stages = list_stages(run)
     if not stages or stages[0].first_step:
-        raise RunDirError(str(run.path), "has no record of the rows of its first steps.")
+        raise RunDirError(str(run.store), "has no record of the rows of its first steps.")
     return stages
 
 
@@ -123,5 +114,5 @@ def _check_unchanged(run: RunDir, stages: Sequence[Stage], texts: DatasetTexts) 
 def _read_trained_keys(run: RunDir) -> np.ndarray:
     rows = read_trained_rows(run)["row"]
     if not len(rows):
-        raise RunDirError(str(run.path), "has no record of its rows.")
+        raise RunDirError(str(run.store), "has no record of its rows.")
     return np.unique(make_row_keys(rows["file"], rows["index"]))

@@ -42,14 +42,15 @@ from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
-from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support
+from raylm.models.lora.files import check_adapter_folder, check_vllm_lora_support, locate_adapter
 from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import get_scheme
+from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.placement import list_nodes, plan_replica_gpus
+from raylm.utils.remote_path import parse_path, to_location
 
 if TYPE_CHECKING:
     import ray.data
@@ -115,7 +116,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_hub_weights(folder, config.engine)
     _check_template(config, folder)
     if config.adapter is not None:
-        config = config.model_copy(update={"adapter": str(Path(config.adapter).expanduser().absolute())})
+        config = config.model_copy(update={"adapter": to_location(locate_adapter(config.adapter))})
         check_vllm_lora_support(folder, config.engine)
         check_adapter_folder(str(config.adapter), folder)
         warn_if_adapter_is_lost(str(config.adapter), find_probe(str(config.adapter)), config.dtype)
@@ -146,18 +147,21 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         if not result_log.is_finished:
             if result_log.list_unfinished_files(file_numbers):
                 if resumed:
-                    logger.info("%s: continuing after %d rows", config.output, resumed)
+                    logger.info("%s: continuing after %d rows", format_path(config.output), resumed)
                 rate = _generate(config, folder, files, result_log)
             result_log.finish(file_numbers)
     return GenerateResult(config.output, totals.rows, totals.tokens, totals.prompt_tokens, totals.failed, resumed, rate)
 
 
 def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile]) -> None:
-    output = Path(config.output).expanduser().resolve()
-    if str(output) in [file.path for file in files]:
+    def normalize(location: str) -> str:
+        return format_path(location).rstrip("/") if get_scheme(location) else str(parse_path(location))
+
+    output = normalize(config.output)
+    if output in [normalize(file.path) for file in files]:
         raise ConfigError("output", f"{config.output} is an input file.", "Choose another.")
     for source in config.data:
-        if not get_scheme(source.path) and Path(source.path).expanduser().resolve() in output.parents:
+        if output.startswith(f"{normalize(source.path)}/"):
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another.")
 
 

@@ -29,6 +29,7 @@ from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_sampling_params
 from raylm.errors import ConfigError, ModelError, RaylmError, first_line
 from raylm.inference.batches import decode_batches, encode_batches
+from raylm.models.download import fetch_model
 from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.filesystem import format_path, get_basename
@@ -82,11 +83,13 @@ class GenerateStage:
         self._error: RaylmError | None = None
         try:
             lora: dict[str, int | None] = {}
+            adapter = None
             if config.adapter is not None:
+                adapter = fetch_model(config.adapter, weights=True)
                 rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
                 lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
             llm = load_engine(
-                folder,
+                fetch_model(folder, weights=True),
                 dtype=config.dtype,
                 max_model_len=config.max_model_len,
                 seed=config.seed,
@@ -97,9 +100,7 @@ class GenerateStage:
                     **config.engine,
                 },
             )
-            self._generator = BatchGenerator(
-                EngineLoop(llm.llm_engine, config.adapter), config, load_tokenizer(folder), files
-            )
+            self._generator = BatchGenerator(EngineLoop(llm.llm_engine, adapter), config, load_tokenizer(folder), files)
         except RaylmError as error:
             self._error = error
 

@@ -10,23 +10,28 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
-from raylm.utils.filesystem import format_path, get_scheme
+from raylm.utils.filesystem import BUFFER_BYTES, format_path, get_scheme, open_object
+from raylm.utils.remote_path import AnyPath, RemotePath, copy_file, parse_path, retry, to_location
+from raylm.utils.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
     import ray.data
 
 
+def locate_output(output: str) -> AnyPath:
+    """Returns the absolute path of an output, or its place in object storage."""
+    return parse_path(output) if get_scheme(output) else to_local_path(output).absolute()
+
+
 def check_output(output: str) -> None:
-    """Raises DataError if the output cannot be written to this path."""
-    if get_scheme(output):
-        raise DataError(
-            format_path(output),
-            "is a remote URI, but the output must be a local path.",
-            "Write to a local file, and copy it.",
-        )
-    path = Path(output).expanduser().absolute()
+    """Raises RaylmError if the output cannot be written to this path or URI."""
+    path = locate_output(output)
     if not path.name.endswith((".jsonl", ".jsonl.gz")):
-        raise DataError(output, "does not end with .jsonl or .jsonl.gz.", "Choose such a name.")
+        raise DataError(format_path(output), "does not end with .jsonl or .jsonl.gz.", "Choose such a name.")
+    if hide_secrets(output) != output:
+        raise DataError(str(path), "may contain a secret.", "Remove it: credentials come from the environment.")
+    if isinstance(path, RemotePath):  # ResultLog writes its state there before a model loads
+        return
     if not path.parent.is_dir():
         raise DataError(str(path), "its folder does not exist.", "Create it, or choose another output.")
     try:
@@ -57,6 +62,19 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
         partial.unlink(missing_ok=True)
 
 
+def upload_output(file: Path, target: RemotePath) -> None:
+    """Moves a written output to object storage. Raises StorageError."""
+    earlier = target.read_version() if retry(target.is_file) else None
+    try:
+        retry(copy_file, file, target)
+    except BaseException:
+        # Arrow can't abort an upload, and publishes what it has so far.
+        if target.is_file() and target.read_version() != earlier:
+            target.delete()
+        raise
+    file.unlink()
+
+
 def read_output_dataset(output: str) -> "ray.data.Dataset":
     """Returns the rows of an output as a lazy Dataset. A key that only some rows have is None in the others.
 
@@ -65,7 +83,7 @@ def read_output_dataset(output: str) -> "ray.data.Dataset":
     """
     import ray.data
 
-    files = ray.data.from_items([{"path": str(Path(output).expanduser().absolute())}])
+    files = ray.data.from_items([{"path": to_location(locate_output(output))}])
     this_node = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
     return files.flat_map(_read_output, num_cpus=0, label_selector=this_node)
 
@@ -76,5 +94,5 @@ def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
 
 
 def _read_rows(path: str) -> Iterator[dict[str, Any]]:
-    with gzip.open(path) if path.endswith(".gz") else open(path, "rb") as file:
-        yield from map(json.loads, file)
+    with io.BufferedReader(open_object(path), BUFFER_BYTES) as file:
+        yield from map(json.loads, gzip.GzipFile(fileobj=file) if format_path(path).endswith(".gz") else file)

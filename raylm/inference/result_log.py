@@ -3,6 +3,8 @@
 They are in a folder `.NAME.raylm` next to the output. It contains `run.json` (settings, model, input) and
 `batches.jsonl`, to which each batch of results is appended as one line. When all rows are finished, they are written to
 the output in the order of the input. During this, the results need twice their disk space.
+
+Objects can't be appended to, so for an output in object storage, the batches and the lock are in this machine's cache.
 """
 
 import json
@@ -15,12 +17,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from raylm.data.cache import compute_key
 from raylm.errors import DataError, RunDirError
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
-from raylm.inference.output import check_output, write_output
-from raylm.utils.files import write_atomically
+from raylm.inference.output import check_output, locate_output, upload_output, write_output
+from raylm.utils.files import get_user_cache, write_atomically
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
+from raylm.utils.remote_path import read_file_size
 
 logger = logging.getLogger(__name__)
 
@@ -53,15 +57,23 @@ class ResultLog:
             or file is unknown.
         """
         check_output(output)
-        self._path = Path(output).expanduser().absolute()
-        self.work_dir = self._path.with_name(f".{self._path.name}.raylm")
+        self._path = locate_output(output)
         self._fingerprint = {**fingerprint, "rules": RULES_VERSION}
+        state_dir = self._path.parent / f".{self._path.name}.raylm"
+        self._state_file = state_dir / "run.json"
+        if isinstance(state_dir, Path):
+            self.work_dir = state_dir
+            self._log_file = state_dir / "batches.jsonl"
+        else:
+            self.work_dir = get_user_cache("outputs") / compute_key(output)
+            # Another machine can replace run.json, so the log's name says which run it belongs to.
+            self._log_file = self.work_dir / f"batches-{compute_key(self._fingerprint)}.jsonl"
         self.totals = Totals()
         self.is_finished = False
         self._log: IO[bytes] | None = None
         self._batch_index: dict[int, dict[int, tuple[int, int]]] = defaultdict(dict)  # file -> first row -> end, offset
         self._num_rows: dict[int, int] = {}  # of files that were read to their end
-        if self._path.exists() and not self.work_dir.is_dir() and not overwrite:
+        if (self._path.is_file() or self._path.is_dir()) and not state_dir.is_dir() and not overwrite:
             problem = "exists, and raylm did not write it."
             raise RunDirError(str(self._path), problem, "Set overwrite=true to replace it, or choose another output.")
         self._lock = lock_file(self.work_dir / "lock")
@@ -142,14 +154,19 @@ class ResultLog:
                 f"rows of {format_count(len(missing), 'file')} are missing.",
                 "Run the same command again.",
             )
-        write_output(self._path, self._iterate_rows())
+        if isinstance(self._path, Path):
+            write_output(self._path, self._iterate_rows())
+        else:
+            staged = self.work_dir / f"output-{self._path.name}"
+            write_output(staged, self._iterate_rows())
+            upload_output(staged, self._path)
         self._write_state({**asdict(self.totals), "num_bytes": self._get_output_size()})
-        (self.work_dir / "batches.jsonl").unlink()
+        self._log_file.unlink()
 
     def _open(self, overwrite: bool) -> None:
         """Sets `is_finished`, or opens the log and reads the results of earlier attempts."""
         state = self._read_state(overwrite)
-        log = self.work_dir / "batches.jsonl"
+        log = self._log_file
         num_bytes = self._get_output_size()
         result = state.get("result")
         if result and num_bytes not in (0, result.pop("num_bytes")) and not overwrite:
@@ -180,7 +197,7 @@ class ResultLog:
         self._log.truncate(self._read_batches())
 
     def _read_state(self, overwrite: bool) -> dict[str, Any]:
-        path = self.work_dir / "run.json"
+        path = self._state_file
         try:
             return dict(json.loads(path.read_text())) if path.is_file() else {}
         except ValueError:
@@ -189,7 +206,11 @@ class ResultLog:
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
     def _write_state(self, result: dict[str, Any] | None) -> None:
-        write_atomically(self.work_dir / "run.json", json.dumps({"run": self._fingerprint, "result": result}, indent=1))
+        state = json.dumps({"run": self._fingerprint, "result": result}, indent=1)
+        if isinstance(self._state_file, Path):
+            write_atomically(self._state_file, state)
+        else:
+            self._state_file.write_bytes(state.encode())
 
     def _read_batches(self) -> int:
         """Reads the batches of earlier attempts. Returns the size of the complete lines."""
@@ -231,4 +252,4 @@ class ResultLog:
 
     def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
-        return self._path.stat().st_size if self._path.is_file() else 0
+        return read_file_size(self._path) if self._path.is_file() else 0

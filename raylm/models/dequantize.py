@@ -23,7 +23,8 @@ import torch
 from torch import Tensor
 
 from raylm.errors import ModelError
-from raylm.models.folder import convert_once, copy_model_files, digest_file, get_user_cache, list_small_files, read_json
+from raylm.models.folder import convert_once, copy_model_files, digest_file, list_small_files, read_json
+from raylm.utils.files import get_user_cache
 from raylm.utils.formatting import format_gib
 from raylm.utils.locks import work_folder
 

@@ -13,7 +13,6 @@ import io
 import json
 import logging
 import math
-import os
 import re
 import shutil
 import sys
@@ -25,11 +24,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from raylm.errors import ModelError
+from raylm.models.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model, open_model_uri
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.generation_config import list_eos_token_ids
-from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
+from raylm.models.weight_sample import sample_weights
+from raylm.utils.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
+from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.locks import is_locked, lock_file, work_folder
-from raylm.utils.remote_path import PathT
+from raylm.utils.remote_path import AnyPath, PathT, parse_path, to_location
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -61,19 +64,14 @@ SMALL_FILES = (
     "vocab.*",
 )
 """Patterns for the files of a model other than its weights and its code."""
-ONLY_PICKLE = (
-    "contains weights in pickle format only, which can run code when loaded.",
-    "Convert them to safetensors first.",
-)
-"""Problem and remedy of a model without safetensors."""
 _MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 
 @dataclass(frozen=True, slots=True)
 class ModelLocation:
-    """The resolved `model.path`: a hub id, or the absolute path of a folder or a GGUF file."""
+    """The resolved `model.path`: a hub id, a URI, or the absolute path of a folder or a GGUF file."""
 
-    kind: Literal["hub", "folder", "gguf"]
+    kind: Literal["hub", "uri", "folder", "gguf"]
     path: str
 
 
@@ -84,7 +82,11 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
 
     Raises ModelError if the path does not exist, or the folder has no configuration or no complete weights.
     """
-    local = Path(path).expanduser()
+    if get_scheme(path):
+        remote = open_model_uri(path)
+        _check_folder(remote, needs_weights=needs_weights)
+        return ModelLocation("uri", remote.url)
+    local = to_local_path(path)
     if local.is_dir():
         _check_folder(local, needs_weights=needs_weights)
         return ModelLocation("folder", str(local.resolve()))
@@ -101,7 +103,7 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
 
 
 def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
-    """Returns a hub id unchanged, and otherwise a local folder with the model. Converts GGUF files.
+    """Returns a hub id or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
 
     needs_weights: see `locate_model`.
     """
@@ -110,6 +112,11 @@ def resolve_model_folder(path: str, revision: str | None = None, *, needs_weight
         return location.path
     file = Path(location.path)
     return str(convert_once(f"{file.stem}-{digest_file(file)[:12]}-{_CONVERSION}", partial(_convert_gguf, file)))
+
+
+def resolve_local_model(path: str) -> str:
+    """Returns a folder or hub id that transformers and vLLM can load on this node. Downloads the weights at a URI."""
+    return resolve_model_folder(fetch_model(path, weights=True))
 
 
 def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
@@ -130,14 +137,14 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
 
 
 def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
-    """Returns the folder with small files of a model, such as its configuration. For a hub id, downloads these files.
+    """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
 
-    model: folder or hub id. Returns the hub id if the download fails; the library that loads the model reports why.
+    model: folder, URI or hub id. Returns the hub id if its download fails; the library that loads it reports why.
     """
     from transformers.utils import cached_file
 
-    if Path(model).is_dir():
-        return model
+    if get_scheme(model) or Path(model).is_dir():
+        return fetch_model(model, weights=False)
     folder = model
     for name in names:
         with contextlib.suppress(OSError):  # not every model has all of these files
@@ -147,13 +154,19 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
 
 def find_exported_model(path: str) -> str:
     """Returns the path of the exported model for the directory of a run or sweep, and other paths unchanged."""
-    exports = (Path(path).expanduser() / name for name in _EXPORTS)
-    return next((str(export.resolve()) for export in exports if (export / "config.json").is_file()), path)
+    folder = open_model_uri(path) if get_scheme(path) else to_local_path(path)
+    for name in _EXPORTS:
+        export = folder / name
+        if (export / "config.json").is_file():
+            return to_location(export.resolve() if isinstance(export, Path) else export)
+    return path
 
 
 def derive_model_name(path: str) -> str:
     """Returns the last part of a path or hub id without .gguf. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
+    if get_scheme(path):
+        path = format_path(path)
     folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
     return Path(folder).name.removesuffix(".gguf")
 
@@ -200,22 +213,16 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
         return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
     if location.kind == "gguf":
         return digest_file(Path(location.path))[:12]
-    import torch
-    from safetensors import safe_open
-
-    config = read_json(Path(location.path, "config.json"))
+    folder = Path(fetch_model(location.path, weights=False))
+    config = read_json(folder / "config.json")
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
-    for file in sorted(list_model_files(Path(location.path))):
+    for file in sorted(list_model_files(folder)):
         if file.suffix in (".json", ".jinja", ".model") and file.name not in ("config.json", _INDEX):
             digest.update(file.name.encode() + file.read_bytes())
-    files = [safe_open(file, "pt") for file in Path(location.path).glob("*.safetensors") if with_weights]
-    weights = {name: file.get_slice(name) for file in files for name in file.offset_keys()}
-    one_expert = {re.sub(r"experts\.\d+", "", name): name for name in sorted(weights)}
-    for name in one_expert.values():
-        if num_dims := len(weights[name].get_shape()):
-            row = weights[name][(*[slice(1)] * (num_dims - 1), slice(None))]
-            digest.update(name.encode() + row.contiguous().view(torch.uint8).numpy().tobytes())
+    if with_weights:
+        for name, row in sample_weights(parse_path(location.path)).items():
+            digest.update(name.encode() + row)
     return digest.hexdigest()[:16]
 
 
@@ -282,25 +289,28 @@ def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
 
 
-def read_json(file: Path) -> dict[str, Any]:
+def read_json(file: AnyPath) -> dict[str, Any]:
     """Reads a JSON file of a model. Returns an empty dictionary if it does not exist. Raises ModelError for invalid
     JSON."""
     if not file.is_file():
         return {}
     try:
-        content: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+        content: dict[str, Any] = json.loads(file.read_bytes().decode())
     except ValueError as error:
         raise ModelError(str(file), f"is not valid JSON: {error}.", "Copy the model folder again.") from None
     return content
 
 
 def is_adapter(folder: str) -> bool:
-    """Returns whether a folder contains a PEFT adapter."""
-    return (Path(folder) / "adapter_config.json").is_file()
+    """Returns whether a folder or URI contains a PEFT adapter."""
+    return (parse_path(folder) / "adapter_config.json").is_file()
 
 
-def _check_folder(folder: Path, *, needs_weights: bool) -> None:
-    if not (folder / "config.json").is_file() and not (folder / "adapter_config.json").is_file():
+def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
+    names = sorted(file.name for file in folder.glob("*"))
+    if not names and not folder.is_dir():
+        raise ModelError(str(folder), "there are no objects at this URI.", "Check the bucket and the path.")
+    if set(names).isdisjoint(MODEL_CONFIGS):
         export = next((name for name in _EXPORTS if (folder / name / "config.json").is_file()), None)
         remedy = ""
         if export:
@@ -310,12 +320,12 @@ def _check_folder(folder: Path, *, needs_weights: bool) -> None:
         elif (folder / "checkpoints").is_dir():
             remedy = f"Export the model of this run: raylm export {folder}"
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
-    # tokenizer.model and similar files are read only if there is no tokenizer.json.
-    endings = (".safetensors", ".json") if (folder / "tokenizer.json").is_file() else ("",)
-    names = sorted(file.name for file in folder.glob("*") if file.name.endswith(endings))
-    _refuse_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(names, pattern)])
+    if isinstance(folder, Path):
+        # tokenizer.model and similar files are read only if there is no tokenizer.json.
+        used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]
+        _refuse_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)])
     if fnmatch.filter(names, "*.safetensors"):
-        if not is_adapter(str(folder)):  # models/lora/files.py checks adapters
+        if "adapter_config.json" not in names:  # models/lora/files.py checks adapters
             check_weight_files(folder)
         return
     if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
@@ -332,16 +342,16 @@ def _refuse_pointers(files: Sequence[Path]) -> None:
                 raise ModelError(str(file), *LFS_POINTER)
 
 
-def check_weight_files(folder: Path) -> None:
+def check_weight_files(folder: AnyPath) -> None:
     """Raises ModelError if a file of weights is missing or incomplete, for example after an interrupted copy."""
     from safetensors import SafetensorError, safe_open
 
-    files = sorted(folder.glob("*.safetensors"))
+    files: list[AnyPath] = list(folder.glob("*.safetensors"))
     listed = read_json(folder / _INDEX).get("weight_map", {})
     missing = sorted({*listed.values()} - {file.name for file in files})
     if missing:
         raise ModelError(str(folder), f"has no {missing[0]}, which its index lists.", "Copy the complete model folder.")
-    for file in files:
+    for file in sorted(file for file in files if isinstance(file, Path)):  # objects are checked after the download
         try:
             with safe_open(file, framework="np"):  # compares the size of the file with its header
                 pass
@@ -408,12 +418,6 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):
         if content:
             (folder / name).write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
-
-
-def get_user_cache(kind: str = "models") -> Path:
-    """Returns the folder of this user's cache for one kind of files."""
-    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(base) / "raylm" / kind
 
 
 def digest_file(file: Path) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import ModelError, first_line
+from raylm.models.download import fetch_model
 
 if TYPE_CHECKING:
     from transformers import GenerationConfig
@@ -26,6 +27,7 @@ def check_generation_config(folder: str, revision: str | None, name: str) -> Non
     """Raises ModelError if transformers cannot load the generation settings of a model. folder: a folder or hub id."""
     from transformers import GenerationConfig
 
+    folder = fetch_model(folder, weights=False)
     try:
         GenerationConfig.from_pretrained(folder, revision=revision or "main")
     except Exception as error:  # the constructor checks few types, so wrong types raise various errors

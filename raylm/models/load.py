@@ -19,6 +19,7 @@ from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.dequantize import describe_converted
+from raylm.models.download import fetch_model
 from raylm.models.folder import (
     has_score_head,
     hide_progress_bars,
@@ -62,7 +63,7 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
     try:
         hf_config = AutoConfig.from_pretrained(
-            folder, revision=config.revision, trust_remote_code=config.trust_remote_code
+            fetch_model(folder, weights=False), revision=config.revision, trust_remote_code=config.trust_remote_code
         )
     except (OSError, ValueError) as error:
         raise _make_load_error(config.path, error) from None

@@ -6,9 +6,10 @@ syntax that llama.cpp's Jinja engine also supports.
 
 import json
 import re
-from pathlib import Path
 
+from raylm.errors import ModelError
 from raylm.models.folder import find_exported_model
+from raylm.utils.remote_path import parse_path
 
 # Not json.dumps: llama.cpp has no \u escapes, and Jinja doesn't join surrogate pairs.
 _ESCAPES = {"\\": r"\\", '"': r"\"", "'": r"\'", "\n": r"\n", "\r": r"\r"}
@@ -53,11 +54,11 @@ def find_default_system(template: str) -> str | None:
 
 
 def read_default_system(path: str) -> str | None:
-    """Returns the system prompt exported with a local model, adapter, run or sweep. None for any other model."""
-    file = Path(find_exported_model(path)).expanduser() / "chat_template.jinja"
+    """Returns the system prompt exported with a model, adapter, run or sweep. None for a hub model."""
     try:
-        return find_default_system(file.read_text(encoding="utf-8"))
-    except OSError:
+        file = parse_path(find_exported_model(path)) / "chat_template.jinja"
+        return find_default_system(file.read_bytes().decode())
+    except (OSError, ModelError):
         return None
 
 

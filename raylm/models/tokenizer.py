@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
+from raylm.models.download import fetch_model
 from raylm.models.folder import read_config_json
 
 if TYPE_CHECKING:
@@ -13,14 +14,15 @@ if TYPE_CHECKING:
 def load_tokenizer(
     folder: str, *, revision: str | None = None, trust_remote_code: bool = False
 ) -> "PreTrainedTokenizerFast":
-    """Returns the fast tokenizer of a model. folder: hub id, or a folder that `resolve_model_folder` returned.
+    """Returns the fast tokenizer of a model. folder: a result of `resolve_model_folder`.
 
     Raises ModelError if it cannot be loaded or is not a fast tokenizer, which is needed for token offsets.
     """
     from transformers import AutoTokenizer
 
+    local = fetch_model(folder, weights=False)
     try:
-        tokenizer = AutoTokenizer.from_pretrained(folder, revision=revision, trust_remote_code=trust_remote_code)
+        tokenizer = AutoTokenizer.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
     except (OSError, ValueError) as error:
         problem = f"cannot load the tokenizer: {first_line(error)}"
         raise ModelError(folder, problem, "Check the path or hub id.") from None
@@ -52,8 +54,9 @@ def load_processor(
     """
     from transformers import AutoProcessor
 
+    local = fetch_model(folder, weights=False)
     try:
-        return AutoProcessor.from_pretrained(folder, revision=revision, trust_remote_code=trust_remote_code)
+        return AutoProcessor.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None

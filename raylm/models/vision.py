@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from raylm.models.download import fetch_model
+
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
@@ -107,6 +109,7 @@ def copy_processor(folder: str, revision: str | None, target: Path) -> None:
     change them."""
     from transformers.utils import cached_file
 
+    folder = fetch_model(folder, weights=False)
     for name in PROCESSOR_FILES:
         options = {"revision": revision, "_raise_exceptions_for_missing_entries": False}
         if path := cached_file(folder, name, **options):

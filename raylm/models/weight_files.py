@@ -19,7 +19,17 @@ from torch import Tensor
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.dequantize import check_convertible, convert_to_bf16, find_converted_snapshot, needs_conversion
-from raylm.models.folder import SMALL_FILES, fetch_model_files, read_config_json, read_json, resolve_model_folder
+from raylm.models.download import fetch_model
+from raylm.models.folder import (
+    SMALL_FILES,
+    check_weight_files,
+    fetch_model_files,
+    read_config_json,
+    read_json,
+    resolve_local_model,
+    resolve_model_folder,
+)
+from raylm.utils.filesystem import get_scheme
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -100,10 +110,10 @@ def check_conversion(config: ModelConfig) -> None:
 def resolve_weights_folder(config: ModelConfig) -> str:
     """Returns the folder or hub id from which the weights of a model are loaded for training and for changing them.
 
-    It is that of `resolve_model_folder`, except for FP8 and MXFP4 models. These are downloaded and converted once
+    It's the result of `resolve_local_model`, except for FP8 and MXFP4 models. These are downloaded and converted once
     (dequantize.py), so checks must not call this. Raises ModelError.
     """
-    location = resolve_model_folder(config.path, config.revision)
+    location = resolve_local_model(config.path)
     if not is_converted(config):
         return location
     if converted := _find_converted_commit(config):
@@ -136,7 +146,9 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     from transformers.utils.hub import cached_file, cached_files
 
     location = resolve_model_folder(config.path, config.revision, needs_weights=False)
-    folder = Path(location)
+    folder = Path(fetch_model(location, weights=download))
+    if download and get_scheme(location):
+        check_weight_files(folder)
     if not folder.is_dir():
         options = {
             "revision": config.revision,

@@ -17,6 +17,7 @@ from typing import Any, Literal
 from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
+from raylm.models.download import read_model_version
 from raylm.models.folder import (
     digest_file,
     find_exported_model,
@@ -40,7 +41,7 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model or adapter: a folder, run directory, GGUF file, hub id, or the URL of a server.
+    """A model or adapter: a folder or its URI, run directory, GGUF file, hub id, or the URL of a server.
 
     weights: how much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each tensor
     and does not depend on the sharding, so that a training resumes with any copy of its base model.
@@ -119,6 +120,8 @@ def _fingerprint_model_source(model: Model) -> str:
     location = locate_model(path)
     if location.kind == "hub":
         return f"{path}@{resolve_commit(path, model.revision)}"
+    if location.kind == "uri":
+        return read_model_version(location.path)
     if location.kind == "gguf":
         return digest_file(Path(location.path))[:16]
     return _digest_model_files(Path(location.path))

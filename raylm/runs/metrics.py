@@ -197,7 +197,7 @@ def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
     return pd.DataFrame(list(steps.values())) if steps else pd.DataFrame(columns=["step", "time"])
 
 
-def read_events(run_dir: Path) -> list[JsonLine]:
+def read_events(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written."""
     lines = read_jsonl(run_dir / EVENTS_FILE)
     events = [line for line in lines if EXPORT_PERCENT not in line]

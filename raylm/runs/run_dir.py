@@ -22,12 +22,13 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
 from raylm.errors import RunDirError
-from raylm.models.folder import get_user_cache, list_model_files
+from raylm.models.download import MODEL_CONFIGS
+from raylm.models.folder import list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
-from raylm.utils.files import write_atomically
+from raylm.utils.files import get_user_cache, write_atomically
 from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.utils.locks import lock_file
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
@@ -40,6 +41,7 @@ EVAL_SUMMARY_FILE = "data-eval.json"
 """Files with the counts of the training rows, and of the evaluation rows."""
 HELD_OUT_FILE = "held-out.jsonl"
 """File with the rows of `data.eval_ratio`, for `raylm evaluate`."""
+FAILURE_FILE = "failure.txt"
 REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
@@ -106,7 +108,7 @@ class RunDir:
     """File with completions for rows of `data.eval`, before and after the training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
-    failure = _Path("failure.txt")
+    failure = _Path(FAILURE_FILE)
     """File with the error that ended the run."""
     ranks = _Path("ranks")
     """Folder with the heartbeats of the workers."""
@@ -145,10 +147,10 @@ class RunDir:
     def read_data_config(self) -> DataConfig:
         """Returns the run's `data` section, with the rows that it held out as `eval`. Raises ConfigError."""
         data_config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE)).data
-        held_out = self.path / HELD_OUT_FILE
+        held_out = self.store / HELD_OUT_FILE
         if data_config.eval or not held_out.is_file():
             return data_config
-        return data_config.model_copy(update={"eval": (EvalSourceConfig(path=str(held_out)),)})
+        return data_config.model_copy(update={"eval": (EvalSourceConfig(path=to_location(held_out)),)})
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""
@@ -159,8 +161,6 @@ class RunDir:
 
 
 _MODEL_FOLDERS = ("export", "adapter")
-MODEL_CONFIGS = ("config.json", "adapter_config.json")
-"""The files that make a folder a model or an adapter."""
 _CHECKPOINTS = "checkpoints"
 _RESULTS = (*_MODEL_FOLDERS, _CHECKPOINTS, METRICS_FILE)
 """Results of a run. A run without them took no step, so a new run may replace it without `run.overwrite`."""

@@ -10,17 +10,25 @@ import json
 import logging
 import math
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raylm.errors import RunDirError
-from raylm.models.folder import get_user_cache
+from raylm.errors import RunDirError, StorageError
+from raylm.models.download import MODEL_CONFIGS
+from raylm.models.folder import find_exported_model
 from raylm.runs.metrics import EVENTS_FILE
-from raylm.runs.run_dir import HISTORY_NAMES, MARKER, MODEL_CONFIGS, RunDir, clear_working_copy, delete_model
-from raylm.utils.files import write_atomically
+from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
+from raylm.utils.files import get_user_cache, write_atomically
 from raylm.utils.locks import lock_file, work_folder
-from raylm.utils.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, parse_path, retry, to_location
+from raylm.utils.remote_path import (
+    RemotePath,
+    copy_file,
+    delete_path,
+    parse_path,
+    retry,
+    to_location,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -30,20 +38,39 @@ _VERSIONS_FILE = ".raylm-stored"
 
 
 @contextmanager
-def open_existing_run(location: str | Path) -> Iterator[RunDir]:
-    """Yields the run in a folder or at a URI, without locking it. A URI gets a temporary working copy."""
+def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAMES) -> Iterator[RunDir]:
+    """Yields the run in a folder or at a URI, without locking it. A URI gets a temporary working copy.
+
+    names: the files and folders that the copy needs.
+    """
     store = parse_path(location)
     if isinstance(store, Path):
         yield RunDir(store)
         return
     with work_folder(get_user_cache("runs") / "copy") as folder:
-        run = RunDir(folder / store.name, uri=store.url)
+        run = RunDir(folder / (store.name.strip(".") or "run"), uri=store.url)
         run.path.mkdir()
-        restore_history(run)
+        restore_history(run, names)
         yield run
 
 
-def restore_history(run: RunDir) -> None:
+def find_run(model: str) -> str | None:
+    """Returns the folder or URI of the run that a model belongs to: a run, a sweep, or a file or folder in a run."""
+    path = parse_path(find_exported_model(model))
+    folders = (path, path.parent) if path.is_dir() or path.is_file() else ()
+    for folder in folders:
+        with suppress(StorageError):  # the credentials may cover only the model
+            if (folder / MARKER).is_file():
+                return to_location(folder)
+    return None
+
+
+def is_working_copy(folder: Path) -> bool:
+    """Returns whether a folder is a local copy of a run in object storage."""
+    return (folder / _VERSIONS_FILE).is_file()
+
+
+def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None:
     """Replaces the working copy with the stored history. Raises StorageError."""
     store = run.store
     if not isinstance(store, RemotePath):
@@ -51,7 +78,7 @@ def restore_history(run: RunDir) -> None:
     clear_working_copy(run)
     for name in store.list_sizes():
         parts = name.split("/")
-        if parts[0] in HISTORY_NAMES and ".." not in parts:
+        if parts[0] in names and ".." not in parts:
             (run.path / name).parent.mkdir(parents=True, exist_ok=True)
             (run.path / name).write_bytes((store / name).read_bytes())
     write_atomically(run.path / _VERSIONS_FILE, json.dumps(_list_versions(run)))
@@ -122,18 +149,11 @@ def store_model(run: RunDir, folder: Path) -> str:
             delete_path(folder / "README.md")
         files = [path for path in folder.rglob("*") if path.is_file()]
         for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
-            retry(_upload_file, file, target / file.relative_to(folder).as_posix())
+            retry(copy_file, file, target / file.relative_to(folder).as_posix())
         if folder == run.export:
-            retry(_upload_file, run.exported_step, run.store / run.exported_step.name)
+            retry(copy_file, run.exported_step, run.store / run.exported_step.name)
         delete_path(folder)
     return to_location(target)
-
-
-def _upload_file(source: Path, target: AnyPath) -> None:
-    with source.open("rb") as file, target.open("wb") as copy:
-        while chunk := file.read(CHUNK_BYTES):
-            copy.write(chunk)
-            copy.flush()
 
 
 def _list_versions(run: RunDir) -> dict[str, str]:

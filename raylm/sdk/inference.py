@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.utils.display import shows_log
 from raylm.utils.ray_jobs import check_outlasts_job
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.evaluation import EvaluateConfig, JudgeConfig
@@ -151,10 +152,10 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     """
     from raylm.evaluation.run import compare_folders
 
-    names = [Path(folder).resolve().name for folder in (old, new)]
+    names = [to_local_path(folder).resolve().name for folder in (old, new)]
     if names[0] == names[1]:
         names = [str(old), str(new)]
-    return compare_folders({names[0]: Path(old), names[1]: Path(new)}, metrics)
+    return compare_folders({names[0]: to_local_path(old), names[1]: to_local_path(new)}, metrics)
 
 
 @shows_log

@@ -127,5 +127,6 @@ def verify(url: str, model: str | Path, api_key: str | None = None) -> Verificat
         assert raylm.verify("http://127.0.0.1:8000", "runs/mine")
     """
     from raylm.serving.verify import verify_server
+    from raylm.utils.remote_path import parse_path
 
-    return verify_server(url, Path(model).expanduser(), api_key)
+    return verify_server(url, parse_path(model), api_key)

@@ -234,7 +234,7 @@ def explain(
     """
     from raylm.runs.reports.explain import explain_run
 
-    return explain_run(Path(run_dir).expanduser(), step=step, row=row, count=count)
+    return explain_run(run_dir, step=step, row=row, count=count)
 
 
 @shows_log

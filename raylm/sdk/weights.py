@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.utils.display import shows_log
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
@@ -27,7 +28,7 @@ def merge_adapter(
     If the adapter was trained with new tokens that the base lacks, they are added.
 
     Args:
-        adapter: Folder of a PEFT adapter.
+        adapter: Folder or URI of a PEFT adapter.
         output: Folder for the merged model.
         base: The base model. Default: the model that the adapter names.
         dtype: As `export.dtype`.
@@ -43,7 +44,7 @@ def merge_adapter(
     """
     from raylm.weights.merge import run_merge
 
-    return run_merge(Path(adapter), Path(output), os.fspath(base) if base else None, dtype)
+    return run_merge(adapter, to_local_path(output), os.fspath(base) if base else None, dtype)
 
 
 @shows_log
@@ -55,7 +56,7 @@ def quantize(
     The loss is measured on the evaluation data of the run, or else on `data`.
 
     Args:
-        model: Run directory, folder or hub id.
+        model: Run directory, folder, URI or hub id.
         output: Folder for the quantized model.
         type: `fp8`, `int8` or `int4`.
         data: Dataset for the calibration of int4. Default: the rollouts or the training data of the run.
@@ -72,9 +73,7 @@ def quantize(
     """
     from raylm.weights.quantization.quantize import run_quantization
 
-    return run_quantization(
-        os.fspath(model), Path(output).expanduser().resolve(), type, os.fspath(data) if data else None
-    )
+    return run_quantization(os.fspath(model), to_local_path(output).resolve(), type, os.fspath(data) if data else None)
 
 
 @shows_log
@@ -82,7 +81,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
 
     Args:
-        model: Run directory, folder or hub id.
+        model: Run directory, folder, URI or hub id.
         file: The file to write.
         type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the type of an export whose change bf16 would
             lose.
@@ -98,7 +97,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
     """
     from raylm.weights.gguf_export import run_gguf_export
 
-    return run_gguf_export(os.fspath(model), Path(file).expanduser(), type)
+    return run_gguf_export(os.fspath(model), to_local_path(file), type)
 
 
 @shows_log

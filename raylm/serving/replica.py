@@ -35,7 +35,7 @@ from raylm.engines.precision import find_probe
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
-from raylm.models.folder import resolve_model_folder
+from raylm.models.folder import resolve_local_model
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_base_models, serve_adapters
@@ -93,7 +93,7 @@ class Replica:
         check_vllm(args.model)
         shorten_socket_paths()
         import_vllm()
-        folder = resolve_model_folder(args.model)
+        folder = resolve_local_model(args.model)
         tokenizer_folder = find_tokenizer_folder(folder, args.engine)
         self._supports_auto_tool_choice = supports_auto_tool_choice(
             args.tool_call_parser, args.engine, tokenizer_folder
@@ -195,6 +195,9 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     native_bf16 = has_native_bf16(torch.device("cpu"))
     defaults = prepare_engine(folder, {"max_model_len": args.max_model_len, **args.engine}, use_gpu=not on_cpu)
     args = args.model_copy(update={"engine": args.engine | defaults})
+    if args.speculation and args.speculation.model:
+        speculation = args.speculation.model_copy(update={"model": resolve_local_model(args.speculation.model)})
+        args = args.model_copy(update={"speculation": speculation})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
 

@@ -6,7 +6,6 @@ It uses only routes of vLLM that clients use too, so it works behind the gateway
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import openai
@@ -16,9 +15,9 @@ from raylm.errors import ModelError, ServingError, first_line
 from raylm.models.export.comparison import Comparison, Verdict, compare_with_trainer
 from raylm.models.export.probe import PROBE_FILE, Encoding, Probe, read_probe
 from raylm.models.folder import find_exported_model
-from raylm.runs.run_dir import RunDir
 from raylm.serving.client import connect_to_server
 from raylm.utils.display import ReadableResult
+from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
 _RETRIES = 4
@@ -51,7 +50,7 @@ class Verification(ReadableResult):
         return self.verdict == "yes"
 
 
-def verify_server(model_url: str, model: Path, api_key: str | None) -> Verification:
+def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verification:
     """Compares the models of a server with an exported model or adapter, and returns the best match.
 
     model_url: `URL`, or `URL#NAME` to compare only that model.
@@ -78,10 +77,10 @@ def verify_server(model_url: str, model: Path, api_key: str | None) -> Verificat
     return min(results, key=_make_sort_key)
 
 
-def find_probes(model: Path) -> list[Probe]:
+def find_probes(model: AnyPath) -> list[Probe]:
     """Returns the probe of a model or adapter, or those of the model and the adapter of a run or a sweep's best run."""
-    folders = (model, Path(find_exported_model(str(model))), RunDir(model).adapter, RunDir(model / "best").adapter)
-    return [probe for folder in dict.fromkeys(map(Path.resolve, folders)) if (probe := read_probe(folder))]
+    folders = (model, parse_path(find_exported_model(to_location(model))), model / "adapter", model / "best/adapter")
+    return [probe for folder in dict.fromkeys(folders) if (probe := read_probe(folder))]
 
 
 def _make_sort_key(result: Verification) -> tuple[bool, bool, float]:

@@ -9,7 +9,6 @@ import logging
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,6 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
 from raylm.errors import ModelError
+from raylm.models.download import fetch_adapter
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights, track_blocks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
@@ -316,7 +316,7 @@ def _measure_trained_model(
             initial_adapter = config.lora_or_default.adapter if config.method.adapter else None
             start = []
             if initial_adapter:
-                start = compute_probe_log_probs(attach_adapter(base, Path(initial_adapter).expanduser()), prompts)
+                start = compute_probe_log_probs(attach_adapter(base, fetch_adapter(initial_adapter)), prompts)
             probe = Probe(prompts, trained, compute_probe_log_probs(base, prompts, track_blocks(base, advance)), start)
             render = build_prompt_renderer(tokenizer, config.data.chat_template_kwargs)
             probe = add_tokenizer_encodings(probe, tokenizer, render, unwrapped.config.get_text_config().vocab_size)

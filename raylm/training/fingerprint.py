@@ -16,6 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
+from raylm.models.download import fetch_adapter
 from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, WINDOWS
 from raylm.runs.fingerprint import File, Model, fingerprint_content, fingerprint_template
 from raylm.utils.imports import remove_fingerprint
@@ -110,7 +111,7 @@ def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
     adapter = config.lora_or_default.adapter if config.method.adapter else None
     if not adapter or not config.objective.spec.needs_reference:
         return None
-    return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]
+    return fingerprint_content(File(f"{fetch_adapter(adapter)}/adapter_model.safetensors"))[:16]
 
 
 def pin_date(config: TrainConfig, fingerprint: Mapping[str, Any]) -> TrainConfig:

@@ -29,6 +29,7 @@ from raylm.training.fingerprint import pin_date, pin_learning_rate
 from raylm.training.resume import find_origin, find_resumed_attempt, read_earlier_fingerprint
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.hub_files import get_commit
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
@@ -153,7 +154,7 @@ def _make_yaml_absolute(setting: str) -> str:
     """Makes a setting absolute if it is the path of a YAML file, and not a name."""
     if not setting.endswith((".yaml", ".yml")):
         return setting
-    return str(Path(setting).expanduser().resolve())
+    return str(to_local_path(setting).resolve())
 
 
 def _make_source_absolute(source: SourceConfig) -> SourceConfig:

@@ -31,7 +31,7 @@ from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
-from raylm.utils.urls import hide_secrets
+from raylm.utils.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
     from raylm.training.datasets import PreparedData
@@ -153,7 +153,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     retry_failed: whether failed trials continue too.
     Raises RaylmError.
     """
-    folder = Path(sweep_dir).expanduser().resolve()
+    folder = to_local_path(sweep_dir).resolve()
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")

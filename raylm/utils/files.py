@@ -1,5 +1,6 @@
-"""Atomic writes of small files, and the detection of Git LFS pointers."""
+"""Atomic writes of small files, the user's cache, and the detection of Git LFS pointers."""
 
+import os
 import uuid
 from pathlib import Path
 
@@ -10,6 +11,12 @@ LFS_POINTER = (
 """Problem and remedy of a file that Git has checked out without its content."""
 LFS_START = b"version https://git-lfs."
 """First bytes of a Git LFS pointer."""
+
+
+def get_user_cache(kind: str = "models") -> Path:
+    """Returns the folder of this user's cache for one kind of files."""
+    base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(base) / "raylm" / kind
 
 
 def is_lfs_pointer(start: bytes) -> bool:

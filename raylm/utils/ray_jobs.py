@@ -63,7 +63,7 @@ def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = F
     is_default: whether the user has not asked for these files, as those of an evaluation. Then it only warns.
     """
     path = os.path.abspath(Path(output).expanduser())
-    if not is_in_job_folder(path):
+    if "://" in str(output) or not is_in_job_folder(path):
         return
     error = RunDirError(
         setting,

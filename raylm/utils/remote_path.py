@@ -6,7 +6,9 @@ OSError, so an outage is never mistaken for a missing or incomplete file.
 
 import fnmatch
 import logging
+import os
 import posixpath
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -27,6 +29,7 @@ from raylm.utils.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.utils.urls import to_local_path
 
 if TYPE_CHECKING:
     from pyarrow.fs import FileInfo, FileSystem
@@ -36,6 +39,10 @@ logger = logging.getLogger(__name__)
 RETRY_DELAYS_S = (1, 2, 4, 8, 15, 30, 60, 60, 60, 60)
 CHUNK_BYTES = 64 * 2**20
 """How much is transferred at a time. Writers flush after each chunk, or Arrow would queue a whole file in memory."""
+
+_SETTLED_S = 60
+_settled_versions: dict[tuple[str, int, int], str] = {}
+"""(URL, size, modification time) -> version, for objects too old to be replaced without getting a new time."""
 
 T = TypeVar("T")
 
@@ -52,7 +59,9 @@ class RemotePath:
     def from_url(cls, url: str) -> "RemotePath":
         """Returns the path for a URL. Paths that are derived from it share its connections."""
         if get_scheme(url) not in ARROW_SCHEMES:
-            raise StorageError(format_path(url), "can't hold a run.", f"Use a folder, or {', '.join(ARROW_SCHEMES)}.")
+            raise StorageError(
+                format_path(url), "is not in object storage.", f"Use a folder, or {', '.join(ARROW_SCHEMES)}."
+            )
         try:
             return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
         except DataError as error:
@@ -100,6 +109,39 @@ class RemotePath:
         """Returns the size in bytes of every file below this folder, by relative path."""
         files = [info for info in self._list(recursive=True) if info.is_file]
         return {posixpath.relpath(info.path, self._path): info.size for info in files}
+
+    def list_folders(self) -> list[str]:
+        """Returns the names of the folders in this folder."""
+        return [info.base_name for info in self._list() if not info.is_file]
+
+    def list_versions(self, files: re.Pattern[str], folders: re.Pattern[str]) -> dict[str, str]:
+        """Returns the `read_version` of the matching files here and in matching subfolders, by relative path."""
+        versions = {}
+        for info in self._list():
+            entry = self / info.base_name
+            if info.is_file and files.fullmatch(info.base_name):
+                key = (entry.url, info.size, info.mtime_ns)
+                versions[entry.name] = _settled_versions.get(key) or entry.read_version()
+                if time.time() - info.mtime.timestamp() > _SETTLED_S:
+                    _settled_versions[key] = versions[entry.name]
+            elif not info.is_file and folders.fullmatch(info.base_name):
+                for name, version in entry.list_versions(files, folders).items():
+                    versions[f"{entry.name}/{name}"] = version
+        return versions
+
+    def read_modified_time(self) -> float:
+        """Returns the Unix time at which the file was written."""
+        with self._explain_errors("read"):
+            return float(self._filesystem.get_file_info(self._path).mtime.timestamp())
+
+    def read_version(self) -> str:
+        """Returns a string that changes with the file's content: its ETag, or else its size and time."""
+        with self._explain_errors("read"), self._filesystem.open_input_stream(self._path, None) as stream:
+            for name, value in stream.metadata().items():
+                if name.lower() == "etag":
+                    return str(value)
+            info = self._filesystem.get_file_info(self._path)
+            return f"{info.size}:{info.mtime_ns}"
 
     @contextmanager
     def open(self, mode: Literal["rb", "wb"]) -> Iterator[BinaryIO]:
@@ -158,12 +200,45 @@ def parse_path(location: str | Path) -> AnyPath:
     """Returns a URL as a RemotePath, and anything else as an absolute local path."""
     if get_scheme(str(location)):
         return RemotePath.from_url(str(location))
-    return Path(location).expanduser().resolve()
+    return to_local_path(location).resolve()
 
 
 def to_location(path: AnyPath) -> str:
     """Returns a string for `parse_path`. Unlike `str`, it keeps a URL's options."""
     return path.url if isinstance(path, RemotePath) else str(path)
+
+
+def read_file_version(file: AnyPath) -> str:
+    """Returns a string that changes when a file is replaced."""
+    if isinstance(file, RemotePath):
+        return file.read_version()
+    status = file.stat()
+    return f"{status.st_size}:{status.st_mtime_ns}"
+
+
+def read_modified_time(file: AnyPath) -> float:
+    """Returns the Unix time at which a file was written."""
+    return file.read_modified_time() if isinstance(file, RemotePath) else file.stat().st_mtime
+
+
+def read_file_size(file: AnyPath) -> int:
+    """Returns a file's size in bytes."""
+    with file.open("rb") as stream:
+        return stream.seek(0, os.SEEK_END)
+
+
+def copy_file(source: AnyPath, target: AnyPath) -> None:
+    """Uploads, downloads or copies a file."""
+
+    def read_chunks() -> Iterator[bytes]:  # a generator, so that the source isn't blamed for a full disk
+        with source.open("rb") as file:
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
+
+    with target.open("wb") as copy:
+        for chunk in read_chunks():
+            copy.write(chunk)
+            copy.flush()
 
 
 def delete_path(path: AnyPath) -> None:

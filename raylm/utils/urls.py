@@ -1,16 +1,19 @@
-"""Removes secrets from URLs before they are written to files, reports and trackers.
+"""Tells URLs from local paths, and removes their secrets before they are written to files, reports and trackers.
 
 The part after `?` can be the signature of a presigned URL, and the part before `@` a password. Both are replaced by
 `REMOVED`. A configuration that is read from such a file then fails with a request for the full URL. Sweeps reject
 URLs with secrets, because their trials read settings from files.
 """
 
+import os
 import re
 import shlex
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+
+from raylm.errors import ConfigError
 
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of hosts that only this machine can reach."""
@@ -23,6 +26,7 @@ _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",
     re.IGNORECASE | re.DOTALL,
 )
+_MANGLED_URL = re.compile(r"(s3a?|gs|gcs|abfss?|hdfs|https?|hf):/(?!/)", re.IGNORECASE)
 _HARMLESS = re.compile(r"\?((endpoint_override|region|revision|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
 """Options of object storage and the Hub that contain no secrets."""
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
@@ -33,6 +37,24 @@ _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
 _SECRET_VALUE = re.compile(rf"({_SECRET_NAME}[\"']?\s*[=:]\s*).+", re.IGNORECASE | re.DOTALL)
 _KNOWN_KEY = re.compile(r"\b(sk-|hf_|ghp_|xox[bp]-)[\w-]{8,}")
 """Keys of OpenAI and similar services, Hugging Face, GitHub and Slack."""
+
+
+def to_local_path(location: str | Path) -> Path:
+    """Returns a path from the user with `~` expanded. Raises ConfigError for a URI, which `Path` would turn into a
+    folder named `s3:`."""
+    text = os.fspath(location)
+    check_not_mangled(text)
+    if _URL.fullmatch(text):
+        remedy = "Use a local or shared disk, and copy the files to or from object storage yourself."
+        raise ConfigError(hide_secrets(text), "is a URI, but only a path works here.", remedy)
+    return Path(os.path.expanduser(text))
+
+
+def check_not_mangled(location: str) -> None:
+    """Raises ConfigError for a URI that has lost a slash, usually by passing through `Path`."""
+    if match := _MANGLED_URL.match(location):
+        remedy = f"Write {match[0]}/…, and in Python pass it as a string, not a Path."
+        raise ConfigError(f"{match[0]}…", "is a URI with a missing slash.", remedy)
 
 
 def make_local_url(host: str, port: int, *, has_tls: bool) -> str:

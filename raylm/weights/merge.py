@@ -1,6 +1,7 @@
 """`raylm adapter merge`: merges an adapter into its base model."""
 
 import logging
+import os
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -11,6 +12,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import build_prompt_renderer, find_end_tokens
 from raylm.errors import ModelError
+from raylm.models.download import fetch_adapter
 from raylm.models.export.comparison import compare_with_files, compute_rms_distance
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts, read_probe
@@ -19,6 +21,7 @@ from raylm.models.export.save import check_output_folder, check_savable, resolve
 from raylm.models.export.shards import iterate_unique_tensors
 from raylm.models.folder import resolve_model_folder
 from raylm.models.load import load_model_config
+from raylm.models.lora.files import check_not_merged
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
@@ -50,22 +53,23 @@ class MergeResult(ReadableResult):
     kept_ratio: float | None
 
 
-def run_merge(adapter: Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
+def run_merge(location: str | Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
     """Merges an adapter and writes the model, with the tokenizer of the adapter if it has one.
 
+    location: the adapter's folder or URI.
     base: the base model. Default: the model that the adapter names. That model is loaded in the adapter's `revision`.
     dtype: as `export.dtype`.
 
     Raises RaylmError, also if the logits of the merged model differ from those of base model and adapter.
     """
-    adapter = adapter.expanduser()
-    output = output.expanduser()
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
+    adapter = fetch_adapter(os.fspath(location))
     peft_config = read_peft_config(adapter)
     base = base or peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
+    check_not_merged(os.fspath(location), base)
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
     base_config = ModelConfig(path=base, revision=revision, attention="eager")  # the prompts of the probe are padded
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:

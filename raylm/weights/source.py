@@ -7,9 +7,12 @@ from pathlib import Path
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, locate_model
-from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.runs.run_dir import RunDir
+from raylm.models.download import open_model_uri
+from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, locate_model, resolve_local_model
+from raylm.runs.checkpoints.layout import META_FILE, find_newest_checkpoint
+from raylm.runs.storage import open_existing_run
+from raylm.utils.filesystem import get_scheme
+from raylm.utils.remote_path import parse_path, read_modified_time, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -39,23 +42,25 @@ def resolve_source_folder(model: str) -> Path:
 
 def _fetch_folder(location: ModelLocation) -> Path:
     if location.kind != "hub":
-        return Path(location.path)
+        return Path(resolve_local_model(location.path))
     from raylm.models.weight_files import download_model
 
     return download_model(location.path)
 
 
 def _locate_source(model: str) -> ModelLocation:
-    run = RunDir(Path(model).expanduser().resolve())
-    exported = run.export / "config.json"
-    newest = find_newest_checkpoint(run.checkpoints)
-    if isinstance(newest, Path) and (not exported.is_file() or exported.stat().st_mtime < newest.stat().st_mtime):
+    store = open_model_uri(model) if get_scheme(model) else parse_path(model)
+    exported = store / "export/config.json"
+    newest = find_newest_checkpoint(store / "checkpoints")
+    if newest and (not exported.is_file() or read_modified_time(exported) < read_modified_time(newest / META_FILE)):
         from raylm.training.export import export_run
 
-        logger.info("exporting the model of %s", run.path)
-        export_run(run)
-    if is_adapter(str(run.adapter)) and not exported.is_file() and not (run.path / "config.json").is_file():
-        remedy = f"{_suggest_merge(str(run.adapter))} --base UNQUANTIZED_MODEL"
+        logger.info("exporting the model of %s", store)
+        with open_existing_run(model) as run:
+            export_run(run)
+    adapter = to_location(store / "adapter")
+    if is_adapter(adapter) and not exported.is_file() and not (store / "config.json").is_file():
+        remedy = f"{_suggest_merge(adapter)} --base UNQUANTIZED_MODEL"
         raise ModelError(model, "has only an adapter, as when the base model is quantized.", remedy)
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
@@ -66,5 +71,6 @@ def _locate_source(model: str) -> ModelLocation:
 
 
 def _suggest_merge(adapter: str) -> str:
-    command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", f"{adapter}-merged"])
+    output = "merged" if get_scheme(adapter) else f"{adapter}-merged"
+    command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", output])
     return f"Merge it first, then export the merged folder: {command}"

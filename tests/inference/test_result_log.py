@@ -19,8 +19,9 @@ from raylm.data.sources.readers import RawRow
 from raylm.errors import DataError, RunDirError
 from raylm.inference.batches import split_into_batches
 from raylm.inference.fingerprint import describe_fingerprint_changes, fingerprint_inference
-from raylm.inference.output import check_output, write_output
+from raylm.inference.output import _read_rows, check_output, write_output
 from raylm.inference.result_log import ResultLog
+from raylm.utils.remote_path import parse_path
 
 RUN = {"settings": {"temperature": 0.0, "seed": 1}, "input": {"a.jsonl": "1", "b.jsonl": "2"}}
 PROMPTS = {"settings": {}, "input": {"prompts": "1"}}
@@ -214,10 +215,38 @@ def test_outputs_that_cannot_be_written_are_refused(tmp_path: Path, monkeypatch:
         ("a.parquet", "does not end with .jsonl or .jsonl.gz"),
         ("answers/", "does not end with .jsonl or .jsonl.gz"),
         ("absent/a.jsonl", "does not exist"),
-        ("s3://bucket/a.jsonl", "is a remote URI, but the output must be a local path"),
     ):
         with pytest.raises(DataError, match=said):
             check_output(name)
+
+
+def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    output = "s3://data/out/a.jsonl.gz"
+    other_run = {**RUN, "settings": {"seed": 2}}
+
+    def open_on(machine: str, run: dict[str, Any] = RUN) -> ResultLog:
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / machine))
+        return ResultLog(output, run)
+
+    with open_on("first", other_run) as result_log:
+        result_log.add(next(missing(result_log, [3], 2)))
+    open_on("second").close()
+    with open_on("first") as result_log:
+        assert result_log.totals.rows == 0, "this machine's rows are from the other run"
+        result_log.add(next(missing(result_log, [3], 2)))
+    with open_on("first") as result_log:
+        assert result_log.totals.rows == 2
+        for batch in list(missing(result_log, [3], 2)):
+            result_log.add(batch)
+        result_log.finish([0])
+    assert list(_read_rows(output)) == [row(0, number) for number in range(3)]
+    with open_on("second") as result_log:
+        assert result_log.is_finished
+    with pytest.raises(RunDirError, match="has results of a different run"):
+        open_on("second", other_run)
+    parse_path("s3://data/mine.jsonl").write_bytes(b"{}")
+    with pytest.raises(RunDirError, match="raylm did not write it"):
+        ResultLog("s3://data/mine.jsonl", RUN)
 
 
 def test_half_of_a_surrogate_pair_can_be_written(tmp_path: Path) -> None:

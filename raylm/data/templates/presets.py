@@ -5,7 +5,6 @@ preset.jinja converts them to chat templates, so that training, servers and the 
 
 import json
 from importlib.resources import files
-from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import yaml
@@ -104,7 +103,7 @@ def read_template(setting: str) -> Preset:
     if "{input_text}" in setting:
         return load_config(Preset, {"prompt": setting})
     if setting.endswith((".yaml", ".yml")):
-        return load_config(Preset, Path(setting).expanduser())
+        return load_config(Preset, setting)
     return get_preset(setting)
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from raylm.models.folder import get_user_cache
 from raylm.models.weight_files import (
     FileLayout,
     StoredTensor,
@@ -23,6 +22,7 @@ from raylm.models.weight_files import (
     list_weight_files,
     read_headers,
 )
+from raylm.utils.files import get_user_cache
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from raylm.models.template_defaults import find_default_system, remove_default_system
 from raylm.utils.files import write_atomically
+from raylm.utils.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -142,7 +143,7 @@ class Probe:
         return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_RATIO <= (self.kept_ratio or 0.0)
 
 
-def read_probe(folder: Path) -> Probe | None:
+def read_probe(folder: AnyPath) -> Probe | None:
     """Returns the probe in the folder of a model or adapter, or None if it has none."""
     file = folder / PROBE_FILE
     return parse_probe(file.read_bytes()) if file.is_file() else None

@@ -12,14 +12,16 @@ import math
 import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, BinaryIO
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
+from raylm.models.download import open_model_uri
 from raylm.models.folder import read_config_json
 from raylm.models.sizes import has_experts
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer
+from raylm.utils.filesystem import get_scheme
+from raylm.utils.remote_path import AnyPath, parse_path, read_file_size, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -102,8 +104,13 @@ def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -
     return shapes
 
 
-def read_adapter(folder: Path, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
-    """Returns the configuration and the shapes of the tensors of a local adapter folder. Raises ModelError."""
+def locate_adapter(adapter: str) -> AnyPath:
+    """Returns an adapter's absolute folder, or its place in object storage. Raises ModelError for other URIs."""
+    return open_model_uri(adapter) if get_scheme(adapter) else parse_path(adapter)
+
+
+def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
+    """Returns the configuration and the shapes of the tensors of an adapter folder. Raises ModelError."""
     config = folder / CONFIG_FILE
     weights = folder / WEIGHTS_FILE
     if not config.is_file():
@@ -114,15 +121,15 @@ def read_adapter(folder: Path, where: str) -> tuple[dict[str, Any], dict[str, Sh
             raise make_pickle_error(where)
         raise ModelError(where, f"has no {WEIGHTS_FILE}.", _COPY)
     with config.open("rb") as config_stream, weights.open("rb") as weights_stream:
-        shapes = read_shapes(weights_stream, where, num_bytes=weights.stat().st_size)
+        shapes = read_shapes(weights_stream, where, num_bytes=read_file_size(weights))
         return read_adapter_config(config_stream, where), shapes
 
 
 def check_adapter_folder(folder: str, model: str) -> int:
-    """Checks that vLLM can serve a local adapter with `model`, a folder or hub id. Returns its rank. Raises
+    """Checks that vLLM can serve an adapter with `model`, a folder or hub id. Returns its rank. Raises
     ModelError."""
     check_not_merged(folder, model)
-    config, shapes = read_adapter(Path(folder).expanduser(), folder)
+    config, shapes = read_adapter(locate_adapter(folder), folder)
     return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
 
 
@@ -132,7 +139,7 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
     """
     assert config.adapter is not None
-    folder = Path(config.adapter).expanduser().resolve()
+    folder = locate_adapter(config.adapter)
     where = f"lora.adapter={config.adapter}"
     adapter_config, shapes = read_adapter(folder, where)
     _check_trainable(adapter_config, shapes, where)
@@ -165,7 +172,7 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
         raise ModelError("lora.dropout", f"PEFT does not support it for the experts of {where}.", "Set lora.dropout=0.")
     if "dropout" not in config.model_fields_set:
         settings["dropout"] = adapter_config.get("lora_dropout") or 0.0
-    return config.model_copy(update={**settings, "adapter": str(folder)})
+    return config.model_copy(update={**settings, "adapter": to_location(folder)})
 
 
 def _read_rank_settings(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -241,8 +248,8 @@ def check_servable(
 
 def check_not_merged(folder: str, model: str) -> None:
     """Raises ModelError if the model is the export of the run that trained the adapter. It would apply twice."""
-    export = Path(model).expanduser().resolve()
-    adapter = Path(folder).expanduser().resolve()
+    export = parse_path(model)
+    adapter = parse_path(folder)
     if (export.name, adapter.name) == ("export", "adapter") and export.parent == adapter.parent:
         problem = f"is already part of {model}, into which the run has merged it."
         raise ModelError(

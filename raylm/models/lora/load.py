@@ -14,6 +14,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
+from raylm.models.download import fetch_adapter
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers
 from raylm.models.layerwise import run_in_fp32
@@ -58,7 +59,6 @@ def load_peft_adapter(
 
     peft_config.inference_mode = not trainable
     name = model.name_or_path or type(model).__name__
-    check_not_merged(str(folder), name)
     try:
         with warnings.catch_warnings():  # of tied layers, another path of the base, and copies to the meta device
             warnings.simplefilter("ignore")
@@ -86,7 +86,8 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     On the meta device, checks only names and shapes. Raises ModelError if the adapter belongs to another model.
     """
     assert config.adapter is not None
-    folder = Path(config.adapter).expanduser()
+    check_not_merged(config.adapter, model.name_or_path)
+    folder = fetch_adapter(config.adapter)
     peft_config = read_peft_config(folder)
     is_reward_model = model.get_output_embeddings() is None
     is_reward_adapter = peft_config.task_type == "SEQ_CLS"

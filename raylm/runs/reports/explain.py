@@ -37,6 +37,7 @@ from raylm.runs.row_log import (
     sort_by_loss,
 )
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.storage import open_existing_run
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -72,27 +73,32 @@ class ExplainedRow:
 
 
 def explain_run(
-    run_dir: Path, *, step: int | None = None, row: str | None = None, count: int = 10
+    location: str | Path, *, step: int | None = None, row: str | None = None, count: int = 10
 ) -> list[ExplainedRow]:
     """Explains a step, a row or the whole run. See `raylm.explain`."""
+    with open_existing_run(location) as run:
+        return _explain(run, step, row, count)
+
+
+def _explain(run: RunDir, step: int | None, row: str | None, count: int) -> list[ExplainedRow]:
+    run_dir = run.store
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
     check_run_format(run_dir)
-    run = RunDir(run_dir)
     stages = list_stages(run)
     records = read_trained_rows(run)
     if not stages:
         raise RunDirError(str(run_dir), "has no record of its rows.", "It has taken no step.")
     config = run.find_copies(stages[-1].attempt.load_config())
     # A step of online training has no records if all its rollouts have the same reward.
-    steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run_dir) if "train/loss" in line)]
+    steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run.path) if "train/loss" in line)]
     if not steps:
         raise RunDirError(str(run_dir), "has taken no step yet.")
     if step is not None and not min(steps) <= step <= max(steps):
         raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
         assert config.rollout is not None
-        folder = RunDir(Path(config.rollout.replay or run_dir)).rollouts
+        folder = RunDir(Path(config.rollout.replay or run.path)).rollouts
         explained = _explain_rollouts(_read_rollouts(folder, records), step, row, count)
     else:
         explained = _explain_rows(run, config, records, step, row, count)

@@ -12,11 +12,14 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError, RunDirError
 from raylm.models.export.probe import read_probe
 from raylm.models.folder import derive_model_name
-from raylm.runs.metrics import EVENTS_FILE, read_events
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events
 from raylm.runs.reports.curves import read_series
 from raylm.runs.reports.overview import find_last_step, find_state, select_latest
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
+from raylm.runs.storage import open_existing_run
 from raylm.utils.formatting import align_columns, format_value, join_names
+from raylm.utils.remote_path import AnyPath, to_location
+from raylm.utils.urls import hide_secrets
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +58,12 @@ _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
 
 
-def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
+def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
     """Returns all runs in a folder and its subfolders, sorted by one of SORT_KEYS in ascending order. Runs without that
     value, or with NaN, come last. Raises RunDirError if there are no runs."""
     if not folder.is_dir():
         raise RunDirError(str(folder), "there is no such folder.", "Give a folder that contains runs.")
-    folders = [path.parent for path in sorted(folder.rglob(CONFIG_FILE)) if "export" not in path.parts]
-    runs = [run for run in folders if (run / EVENTS_FILE).is_file()]
+    runs = _find_runs(folder)
     if not runs:
         raise RunDirError(str(folder), "contains no runs.")
 
@@ -73,7 +75,17 @@ def summarize_runs(folder: Path, *, sort: str = "date") -> list[RunSummary]:
     return sorted((summarize_run(run, folder) for run in runs), key=sort_key)
 
 
-def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
+def _find_runs(folder: AnyPath) -> list[AnyPath]:
+    """Returns the runs in a folder and its subfolders."""
+    if isinstance(folder, Path):
+        folders = [path.parent for path in sorted(folder.rglob(CONFIG_FILE)) if "export" not in path.parts]
+        return [run for run in folders if (run / EVENTS_FILE).is_file()]
+    if (folder / CONFIG_FILE).is_file() and (folder / EVENTS_FILE).is_file():
+        return [folder]
+    return [run for name in sorted(folder.list_folders()) if name.strip(".") for run in _find_runs(folder / name)]
+
+
+def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
     """Returns the run directory that has made an exported model or adapter, and the step of its weights. The run may
     have moved elsewhere within `folder`. Raises ModelError and RunDirError."""
     probe = read_probe(model)
@@ -81,14 +93,14 @@ def find_origin(model: Path, folder: Path) -> tuple[Path, int]:
         raise ModelError(
             str(model), "does not say which run has made it.", "Give a folder that `raylm train` has written."
         )
-    for run in (model.resolve().parent, Path(probe.run), *(path.parent for path in folder.rglob(EVENTS_FILE))):
+    for run in (model.parent, Path(probe.run), *_find_runs(folder)):
         events = read_events(run)
         if events and events[0]["time"] == probe.started:
             return run, probe.step
     raise RunDirError(probe.run, f"has made {model}, but is not there anymore.", "Give the folder with the runs.")
 
 
-def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
+def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ: dotted key -> one value per run."""
     trees = [flatten(_add_default_sections(_read_settings(run))) for run in runs]
     keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
@@ -153,11 +165,13 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
     return lines
 
 
-def summarize_run(run: Path, folder: Path) -> RunSummary:
+def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     """Returns the line of a run in `folder`. Raises RunDirError."""
-    series = read_series(run)
+    with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE]) as local:
+        series = read_series(local.path)
+        events = read_events(local.path)
+        state = _describe_state(local.path, events)
     metrics = select_latest(series)
-    events = read_events(run)
     config = _read_settings(run)
     try:
         names = [PurePath(source["path"]).name for source in config["data"]["train"]]
@@ -171,10 +185,10 @@ def summarize_run(run: Path, folder: Path) -> RunSummary:
             if not result and key in metrics:
                 result = f"{prefix}{name} {metrics[key]:.4g}"
     return RunSummary(
-        run=str(run.relative_to(folder)) if run != folder else run.name,
-        run_dir=str(run),
+        run=str(run).removeprefix(f"{str(folder).rstrip('/')}/") if run != folder else run.name,
+        run_dir=hide_secrets(to_location(run)),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
-        state=_describe_state(run, events),
+        state=state,
         objective=objective,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
         model=model,
@@ -185,12 +199,12 @@ def summarize_run(run: Path, folder: Path) -> RunSummary:
         reward=metrics.get("eval/reward", metrics.get("train/reward")),
         tokens_per_second=metrics.get("train/tokens_per_second"),
         result=result,
-        exported=_find_export(RunDir(run), events),
+        exported=_find_export(run, events),
     )
 
 
-def _find_export(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None:
-    for folder, file in ((run.export, "config.json"), (run.adapter, "adapter_config.json")):
+def _find_export(run: AnyPath, events: Sequence[Mapping[str, Any]]) -> str | None:
+    for folder, file in ((run / "export", "config.json"), (run / "adapter", "adapter_config.json")):
         if (folder / file).is_file():
             return str(folder)
     if not events:
@@ -201,13 +215,13 @@ def _find_export(run: RunDir, events: Sequence[Mapping[str, Any]]) -> str | None
 
 def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:
     state = find_state(run, events)
-    return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted") else state.phase
+    return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted", "unfinished") else state.phase
 
 
-def _read_settings(run: Path) -> dict[str, Any]:
+def _read_settings(run: AnyPath) -> dict[str, Any]:
     import yaml
 
     try:
-        return dict(yaml.safe_load((run / CONFIG_FILE).read_text(encoding="utf-8")))
+        return dict(yaml.safe_load((run / CONFIG_FILE).read_bytes()))
     except (OSError, yaml.YAMLError, TypeError, ValueError):
         raise RunDirError(str(run), f"contains no readable {CONFIG_FILE}.") from None

@@ -12,6 +12,7 @@ from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.storage import is_working_copy
 from raylm.utils.locks import is_locked
 
 LAST_PHASES = ("done", "stopped")
@@ -21,7 +22,7 @@ LAST_PHASES = ("done", "stopped")
 class RunState:
     """Whether a run is in progress, or how it has ended.
 
-    name: running, done, stopped, failed or interrupted. A job of `raylm ui` has further states.
+    name: running, done, stopped, failed, interrupted or unfinished. A job of `raylm ui` has further states.
     phase: the current phase, or that in which the process has ended.
     reason: why it has failed or stopped.
     """
@@ -84,7 +85,10 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     if is_locked(run_dir / MARKER):
         return RunState("running", phase)
     failure = RunDir(run_dir).failure
-    return RunState("failed", phase, failure.read_text()) if failure.is_file() else RunState("interrupted", phase)
+    if failure.is_file():
+        return RunState("failed", phase, failure.read_text())
+    # Object storage has no lock that tells whether the run is still going on another machine.
+    return RunState("unfinished" if is_working_copy(run_dir) else "interrupted", phase)
 
 
 def select_latest(series: Mapping[str, Series]) -> dict[str, float]:

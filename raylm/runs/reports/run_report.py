@@ -68,8 +68,8 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
     linked_name: the name of the run in `raylm ui`, where steps are buttons. Raises RunDirError.
     """
     run = RunDir(run_dir, uri=uri)
-    if not (run_dir / MARKER).is_file() or not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+    if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():
+        raise RunDirError(str(run.store), "contains no run.", "Give a run directory, such as runs/train.")
     check_run_format(run_dir)
     config = _load_settings(run_dir)
     events = read_events(run_dir)

@@ -4,11 +4,12 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.precision import warn_if_adapter_is_lost
-from raylm.errors import ConfigError, DataError, ModelError, ServingError
+from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.export.probe import digest_probe
 from raylm.models.folder import resolve_model_folder
 from raylm.models.lora.files import (
@@ -86,7 +87,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             return error
 
     def find_run_rank(name: str) -> int | None:
-        with suppress(ModelError, OSError, DataError):
+        with suppress(ModelError, OSError, StorageError):
             return store.check(name, linear_shapes, max_rank)
         return None
 
@@ -94,12 +95,12 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     try:
         with ThreadPoolExecutor(_NUM_READER_THREADS) as pool:
             all_names = store.list_names()
-            runs = set(filter(store.is_run, all_names))
+            runs = set(compress(all_names, pool.map(store.is_run, all_names)))
             names = [name for name in all_names if name not in runs]
             run_ranks = list(filter(None, pool.map(find_run_rank, runs)))
             results = list(pool.map(get_rank_or_error, names))
             probes = list(pool.map(store.read_probe, names))
-    except (OSError, DataError) as error:
+    except OSError as error:
         remedy = "Use the folder of a PEFT adapter, or a folder of such folders."
         raise ServingError(where, f"cannot be read: {describe_io_error(error)}.", remedy) from None
     errors = [outcome for outcome in results if isinstance(outcome, ModelError)]

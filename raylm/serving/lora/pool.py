@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_engine_dead
-from raylm.errors import DataError, ModelError, ServingError
+from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.lora.files import WEIGHTS_FILE, Shape
 from raylm.serving.lora.store import AdapterStore
 from raylm.utils.filesystem import describe_io_error
@@ -83,7 +83,7 @@ class AdapterPool:
     async def _read_names(self) -> list[str]:
         try:
             return await asyncio.to_thread(self._store.list_names)
-        except (OSError, DataError) as error:
+        except (OSError, StorageError) as error:
             raise ServingError(
                 "the storage of the adapters", f"does not respond: {describe_io_error(error)}.", "Try again."
             ) from None
@@ -101,8 +101,8 @@ class AdapterPool:
             self._loaded[name] = await self._load(name, version)
         except UnknownAdapterError:
             raise
-        except (ModelError, ServingError, OSError, DataError) as error:
-            if isinstance(error, OSError | DataError):
+        except (ModelError, ServingError, OSError, StorageError) as error:
+            if isinstance(error, OSError | StorageError):
                 error = ServingError(f"adapter {name}", f"cannot be read: {describe_io_error(error)}.", "Try again.")
             if loaded is None:
                 raise error from None

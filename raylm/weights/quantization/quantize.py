@@ -8,6 +8,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,6 +32,7 @@ from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import write_shards
 from raylm.models.folder import (
     copy_model_files,
+    find_exported_model,
     has_score_head,
     list_model_files,
     read_json,
@@ -43,9 +45,11 @@ from raylm.models.quantized_layers import dequantize_weight, find_quantized_laye
 from raylm.models.rope import get_max_positions
 from raylm.models.weight_files import list_weight_files
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.storage import open_existing_run
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_percent
 from raylm.utils.ray_jobs import warn_about_job_files
+from raylm.utils.remote_path import parse_path, to_location
 from raylm.utils.urls import hide_secrets
 from raylm.weights.quantization.calibration import (
     CALIBRATION_TOKENS,
@@ -128,13 +132,13 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
     _check_source(source)
     original = _load(source)
     layout = plan_layout(original, source, kind)
-    run = None
-    if source.name == "export" and (source.parent / CONFIG_FILE).is_file():
-        run = RunDir(source.parent)
-    data_config = _resolve_data_config(run, data)
-    rows = []
-    if kind == "int4":
-        rows = _read_calibration_rows(source, data_config, None if data else run)
+    exported = parse_path(find_exported_model(model))
+    has_run = exported.name == "export" and (exported.parent / CONFIG_FILE).is_file()
+    with open_existing_run(to_location(exported.parent), [CONFIG_FILE]) if has_run else nullcontext() as run:
+        data_config = _resolve_data_config(run, data)
+        rows = []
+        if kind == "int4":
+            rows = _read_calibration_rows(source, data_config, None if data else run)
     baseline = _measure_baseline(source, data_config, data, kind)
     with write_model_folder(target) as folder:
         folder.mkdir()

@@ -9,6 +9,7 @@ from pathlib import Path
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.sources.resolve import list_files
 from raylm.errors import DataError, ModelError
+from raylm.models.download import fetch_model
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import iterate_unique_tensors, write_model
@@ -62,7 +63,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     """
     output = Path(config.output).expanduser()
     old_vocab_size = check_extension(config)
-    folder = resolve_model_folder(config.model, config.revision)
+    folder = fetch_model(resolve_model_folder(config.model, config.revision), weights=False)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)

@@ -1,0 +1,113 @@
+"""Downloads models and adapters from object storage into this node's cache.
+
+A URI is passed around like a Hub id, and becomes a local folder only where files are read. So each node downloads for
+itself, and a driver that only runs checks never gets the weights. Each version of the objects has its own folder, in
+which a file is either complete or absent. Old versions are kept, because a running engine may still read them.
+"""
+
+import hashlib
+import json
+import logging
+import math
+import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from raylm.errors import ModelError
+from raylm.utils.files import get_user_cache
+from raylm.utils.filesystem import ARROW_SCHEMES, format_path, get_scheme
+from raylm.utils.locks import lock_file, work_folder
+from raylm.utils.remote_path import RemotePath, copy_file, read_file_version
+from raylm.utils.urls import hide_secrets
+
+logger = logging.getLogger(__name__)
+
+MODEL_CONFIGS = ("config.json", "adapter_config.json")
+"""The files that make a folder a model or an adapter."""
+ONLY_PICKLE = (
+    "contains weights in pickle format only, which can run code when loaded.",
+    "Convert them to safetensors first.",
+)
+"""Problem and remedy of a model without safetensors."""
+_FILE = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|LICENSE|NOTICE")
+_SUBFOLDER = re.compile(r"additional_chat_templates|\d_\w+|\w*Pooling")
+"""Only these names are downloaded. That rules out pickles, checkpoints, and keys that lead out of the cache."""
+_NUM_THREADS = 8
+
+
+def fetch_model(model: str, *, weights: bool) -> str:
+    """Returns a local folder for a model or adapter URI. Returns folders and Hub ids unchanged.
+
+    weights: whether to download the safetensors files too. Raises ModelError and StorageError.
+    """
+    if not get_scheme(model):
+        return model
+    source = open_model_uri(model)
+    versions = _list_versions(source)
+    name = source.parent.name if source.name == "export" else source.name
+    folder = get_user_cache("downloads") / _digest({**versions, "": source.url}) / (name.strip(".") or "model")
+    wanted = [file for file in versions if weights or not file.endswith(".safetensors")]
+    if missing := [file for file in wanted if not (folder / file).is_file()]:
+        if weights:
+            logger.info("downloading %s to %s", source, folder)
+        with ThreadPoolExecutor(_NUM_THREADS) as pool:
+            list(pool.map(partial(_download_file, source, folder), missing, map(versions.get, missing)))
+    return str(folder)
+
+
+def fetch_adapter(adapter: str) -> Path:
+    """Returns the local folder of an adapter, given its folder or URI."""
+    return Path(fetch_model(adapter, weights=True)).expanduser()
+
+
+def read_model_version(uri: str) -> str:
+    """Returns a digest that changes when any of a model's objects is replaced. Downloads nothing."""
+    versions = _list_versions(open_model_uri(uri))
+    return _digest({name: version for name, version in versions.items() if not name.endswith(".md")})
+
+
+def open_model_uri(uri: str) -> RemotePath:
+    """Returns the folder at a URI. Raises ModelError if models can't be loaded from such a URI."""
+    where = format_path(uri)
+    if get_scheme(uri) not in ARROW_SCHEMES:
+        remedy = f"Use a folder, a Hub id such as ORG/NAME, or a URI with one of {', '.join(ARROW_SCHEMES)}."
+        raise ModelError(where, f"models can't be loaded from {get_scheme(uri)}:// URIs.", remedy)
+    if hide_secrets(uri) != uri:
+        problem = "has a password or an unknown option, which would end up in logs and exports."
+        raise ModelError(where, problem, "Remove it: credentials come from the environment (docs/data.md).")
+    if where.endswith(".gguf"):
+        raise ModelError(where, "GGUF files can't be loaded from a URI.", "Download the file, and use its path.")
+    return RemotePath.from_url(uri)
+
+
+def _list_versions(source: RemotePath) -> dict[str, str]:
+    """Returns the version of each file to download, by relative path."""
+    versions = source.list_versions(_FILE, _SUBFOLDER)
+    if versions.keys().isdisjoint(MODEL_CONFIGS):
+        remedy = "Use the URI of a model or adapter, such as RUN/export or RUN/adapter."
+        raise ModelError(str(source), f"has no {' or '.join(MODEL_CONFIGS)}.", remedy)
+    if not any(name.endswith(".safetensors") for name in versions) and (source.glob("*.bin") or source.glob("*.pt")):
+        raise ModelError(str(source), *ONLY_PICKLE)
+    return versions
+
+
+def _download_file(source: RemotePath, folder: Path, name: str, version: str) -> None:
+    target = folder / name
+    with lock_file(folder.parent / ".locks" / name, wait_s=math.inf):
+        if target.is_file():
+            return
+        with work_folder(folder.parent / ".partial" / name) as work:
+            try:
+                copy_file(source / name, work / "file")
+            except OSError as error:
+                remedy = "Check the object, and that the disk has room. XDG_CACHE_HOME moves the cache."
+                raise ModelError(str(source / name), f"can't be copied to {folder}: {error}.", remedy) from None
+            if read_file_version(source / name) != version:
+                raise ModelError(str(source), "was replaced during the download.", "Try again once it's complete.")
+            target.parent.mkdir(parents=True, exist_ok=True)
+            (work / "file").rename(target)
+
+
+def _digest(versions: dict[str, str]) -> str:
+    return hashlib.sha256(json.dumps(versions, sort_keys=True).encode()).hexdigest()[:16]

@@ -1,0 +1,189 @@
+"""Every command either works with a URI or refuses it."""
+
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import get_args
+
+import pytest
+from pydantic import TypeAdapter, ValidationError
+
+import raylm
+from raylm.cli.entry import main
+from raylm.config.base import BaseConfig
+from raylm.config.load import load_config
+from raylm.config.reference import COMMAND_CONFIGS
+from raylm.config.serving import load_serve_config
+from raylm.errors import ConfigError, ModelError
+from raylm.inference.generate import check_generation
+from raylm.serving.lora.store import AdapterStore
+from raylm.serving.plan import plan_server
+from raylm.serving.verify import find_probes
+from raylm.training.resolve import resolve
+from raylm.utils.remote_path import parse_path
+from tests import in_process
+from tests.conftest import PAIRS, write_conversations
+from tests.models.test_download import upload
+
+BASE = "s3://data/base"
+RUN = "s3://data/runs/one"
+TAKE_URIS = {
+    "train": "model.path lora.adapter objective.teacher rollout.rewards.path training.resume run.storage_path "
+    "data.train.path data.eval.path data.cache run.dir",  # run.dir has its own error, which names run.storage_path
+    "serve": "model adapter adapters speculation.model "
+    "models.model models.adapter models.adapters models.speculation.model",
+    "generate": "model adapter data.path output",
+    "score": "model data.path output",
+    "evaluate": "model against tokenizer data.path rewards.path",
+    "judge": "old new",
+    "ui": "models",
+    "vocab extend": "model corpus.path",
+}
+"""The path settings that accept a URI. A new one must either handle URIs or be a LocalPath."""
+REFUSED = [
+    "train s3://b/a.yaml",
+    "train run.yaml run.dir=s3://b/a",
+    "train run.yaml data.template=s3://b/a.yaml",
+    "train run.yaml deepspeed.config=s3://b/a.json",
+    "train run.yaml training.callbacks=[s3://b/a.py:A]",
+    "plan s3://b/a.yaml",
+    "config show s3://b/a.yaml",
+    "data preview s3://b/a.yaml",
+    "data convert rows.json s3://b/a.jsonl",
+    "sweep s3://b/a.yaml",
+    "sweep sweep.yaml dir=s3://b/a --dry-run",
+    "sweep --resume s3://b/a",
+    "ui s3://b/a",
+    "serve s3://b/a.yaml --dry-run",
+    "serve model api_key_file=s3://b/a --dry-run",
+    "generate model hello engine.tokenizer=s3://b/a",
+    "verify http://localhost model --api-key-file s3://b/a",
+    "evaluate model output=s3://b/a",
+    "evaluate --compare s3://b/a s3://b/c",
+    "judge a.jsonl b.jsonl model=judge output=s3://b/a.jsonl",
+    "export model --gguf s3://b/a.gguf",
+    "export model --quantize s3://b/a",
+    "adapter merge adapter --output s3://b/a",
+    "vocab extend model --special x --output s3://b/a",
+    # What Path makes of a URI:
+    "train run.yaml run.storage_path=s3:/b/a",
+    "generate model hello output=s3:/b/a.jsonl",
+    "report s3:/b/a",
+    "runs s3:/b/a",
+]
+
+
+def find_sections(annotation: object) -> Iterator[type[BaseConfig]]:
+    if isinstance(annotation, type) and issubclass(annotation, BaseConfig):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from find_sections(argument)
+
+
+def refuses(annotation: object, path: str) -> bool:
+    for value in (path, [path]):
+        try:
+            TypeAdapter(annotation).validate_python(value)
+        except ValidationError as error:
+            if "is a URI" in str(error):
+                return True
+    return False
+
+
+def find_uri_settings(config_class: type[BaseConfig]) -> Iterator[str]:
+    for name, field in config_class.model_fields.items():
+        annotation = field.rebuild_annotation()
+        if sections := list(find_sections(annotation)):
+            yield from (f"{name}.{key}" for section in sections for key in find_uri_settings(section))
+        elif refuses(annotation, "s3:/b/a") and not refuses(annotation, "s3://b/a"):
+            yield name
+
+
+def test_all_other_path_settings_refuse_uris() -> None:
+    found = {command: set(find_uri_settings(config)) for command, config in COMMAND_CONFIGS.items()}
+    assert found == {command: set(TAKE_URIS.get(command, "").split()) for command in COMMAND_CONFIGS}
+
+
+@pytest.mark.parametrize("command", REFUSED)
+def test_unsupported_uri_is_refused(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.yaml").write_text("model: {path: model}\ndata: {train: rows.json}")
+    Path("sweep.yaml").write_text("base: run.yaml\nspace: {run.seed: [1, 2]}")
+    assert main(shlex.split(command)) == 2
+    assert "is a URI" in capsys.readouterr().err
+    assert not list(tmp_path.rglob("s3*"))
+
+
+def test_path_with_a_colon_is_no_uri() -> None:
+    assert load_config(raylm.UiConfig, {"folder": "/runs/12:/a"}).folder == "/runs/12:/a"
+
+
+def test_run_is_trained_from_a_uri_and_used_on_another_machine(
+    tiny_model_dir: Path,
+    bucket: object,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def run(command: str) -> str:
+        assert main(shlex.split(command)) == 0
+        return capsys.readouterr().out
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "trainer"))
+    monkeypatch.setattr("raylm.training.callbacks.completions._NUM_SAMPLES", 0)
+    upload(tiny_model_dir, BASE)
+    write_conversations(tmp_path / "rows.json", PAIRS)
+    settings = {
+        "model.path": BASE,
+        "data": {"train": "rows.json", "eval_ratio": 0.4, "max_seq_len": 64, "system": "hello"},
+        "run": {"dir": "one", "storage_path": "s3://data/runs"},
+        "training": {"method": "lora", "max_steps": 1, "global_batch_size": 1},
+        "metrics.report_to": [],
+    }
+    in_process.train(settings)
+    stored = parse_path(RUN)
+    assert json.loads((stored / "adapter/adapter_config.json").read_text())["base_model_name_or_path"] == BASE
+    assert f"path: {BASE}" in (stored / "config.yaml").read_text()
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "head"))
+    served = load_serve_config(f"{RUN}/", {"speculation": {"method": "draft_model", "model": BASE}, "num_cpus": 1})
+    plan = plan_server(served)
+    assert (plan.names, plan.models[0].args.model) == (["one"], f"{RUN}/export")
+    assert str(tmp_path) not in plan.model_dump_json()
+    assert AdapterStore("s3://data/runs").check("one", None, None) == 16
+    assert len(find_probes(stored)) == 2
+    generation = {"model": BASE, "adapter": f"{RUN}/adapter", "prompts": ["a"], "output": "s3://data/out.jsonl"}
+    checked = check_generation(load_config(raylm.GenerateConfig, generation))
+    assert (checked.folder, checked.config.adapter, checked.config.system) == (BASE, f"{RUN}/adapter", "hello")
+    with pytest.raises(ModelError, match="is already part of"):
+        check_generation(load_config(raylm.GenerateConfig, generation, {"model": RUN}))
+    held_out = f"{RUN}/held-out.jsonl"
+    with pytest.raises(ConfigError, match="is an input file"):
+        check_generation(load_config(raylm.GenerateConfig, {"model": RUN, "data": held_out, "output": held_out}))
+    student = {
+        "run": {"dir": "two", "storage_path": None},
+        "lora.adapter": f"{RUN}/adapter",
+        "objective": {"name": "distill", "teacher": RUN},
+    }
+    resolved = resolve(load_config(raylm.TrainConfig, settings, student))
+    assert (resolved.config.objective.teacher, resolved.tokenizer.folder) == (f"{RUN}/export", BASE)
+    assert f"{RUN}/export" in run("runs s3://data")
+    assert run(f"runs --of {RUN}/adapter") == f"{RUN}  step 1\n"
+    assert "⟦" in run(f"explain {RUN} --step 1")
+    (stored / "events.jsonl").write_bytes((stored / "events.jsonl").read_bytes().splitlines(keepends=True)[0])
+    assert run(f"report {RUN}") == f"{RUN}/report.html\n"
+    assert ">unfinished<" in (stored / "report.html").read_text()
+    assert not list((tmp_path / "head").rglob("*.safetensors"))
+
+    result = raylm.evaluate({"model": RUN, "against": BASE, "sample_completions": 0})
+    assert list(result.folders) == ["base", "one"]
+    assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [None]
+    assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE
+    assert raylm.quantize(RUN, "int8", "int8").loss_before is not None
+    assert in_process.train(settings, student).steps == 1
+    (stored / "export/generation_config.json").write_bytes(b"{}")
+    assert plan_server(served).models[0].version != plan.models[0].version
