@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
+from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import NO_IMPROVEMENT
@@ -18,7 +19,7 @@ from raylm.runs.metrics import (
     read_metrics_dataframe,
 )
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
-from raylm.runs.run_dir import MODEL_CONFIGS, SUMMARY_FILE, RunDir
+from raylm.runs.run_dir import SUMMARY_FILE, RunDir
 from raylm.training.job import WorkerResult
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import format_path, get_basename

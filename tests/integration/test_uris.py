@@ -156,7 +156,13 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert str(tmp_path) not in plan.model_dump_json()
     assert AdapterStore("s3://data/runs").check("one", None, None) == 16
     assert len(find_probes(stored)) == 2
-    generation = {"model": BASE, "adapter": f"{RUN}/adapter", "prompts": ["a"], "output": "s3://data/out.jsonl"}
+    generation = {
+        "model": BASE,
+        "adapter": f"{RUN}/adapter",
+        "prompts": ["a"],
+        "max_tokens": 4,
+        "output": "s3://data/out.jsonl",
+    }
     checked = check_generation(load_config(raylm.GenerateConfig, generation))
     assert (checked.folder, checked.config.adapter, checked.config.system) == (BASE, f"{RUN}/adapter", "hello")
     with pytest.raises(ModelError, match="is already part of"):
@@ -181,7 +187,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
 
     result = raylm.evaluate({"model": RUN, "against": BASE, "sample_completions": 0})
     assert list(result.folders) == ["base", "one"]
-    assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [None]
+    assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE
     assert raylm.quantize(RUN, "int8", "int8").loss_before is not None
     assert in_process.train(settings, student).steps == 1
