@@ -16,7 +16,6 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
@@ -26,9 +25,11 @@ MAX_UNSAVED_S = 1800.0
 class Checkpoints(Callback):
     """Requests checkpoints at intervals, and writes those that any callback requests."""
 
-    def __init__(self, data: WorkerData, send: Callable[[Path], None] | None = None) -> None:
+    def __init__(
+        self, find_window_start: Callable[[Run], tuple[int, ...]], send: Callable[[Path], None] | None = None
+    ) -> None:
         self._send = send
-        self._data = data
+        self._find_window_start = find_window_start
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -106,7 +107,7 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=self._data.find_window_start(run),
+            window_start=self._find_window_start(run),
         )
         self._writer.save(pieces, meta, last=run.is_over)
         if run.is_over:

@@ -185,7 +185,7 @@ def build_callbacks(
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data, send)  # from here on, the weights are those of the checkpoint
+    yield Checkpoints(data.find_window_start, send)  # from here on, the weights are those of the checkpoint
     yield RowLog()
     yield Heartbeat()
     yield StopRequests(is_node_preempted)
