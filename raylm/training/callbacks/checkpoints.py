@@ -14,7 +14,6 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.worker.data import WorkerData
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
@@ -25,9 +24,9 @@ _POLL_S = 0.2
 class Checkpoints(Callback):
     """Requests checkpoints at intervals, and writes those that any callback requests."""
 
-    def __init__(self, data: WorkerData, store_history: Callable[[], None] = None) -> None:
+    def __init__(self, find_window_start: Callable[[Run], tuple[int, ...]], store_history: Callable[[], None]) -> None:
         self._store_history = store_history
-        self._data = data
+        self._find_window_start = find_window_start
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -102,7 +101,7 @@ class Checkpoints(Callback):
             score=score,
             metric=metric,
             attempts=run.job.attempts,
-            window_start=self._data.find_window_start(run),
+            window_start=self._find_window_start(run),
         )
         waits = run.is_over or not run.config.checkpoint.asynchronous
         self._writer.save(pieces, meta, last=waits)
