@@ -36,6 +36,7 @@ from raylm.tuning.controller import TrialPlan
 from raylm.tuning.journal import TrialReport
 from raylm.tuning.trial_configs import compute_data_key
 from raylm.utils.locks import work_folder
+from raylm.utils.remote_path import AnyPath
 
 POLL_S = 0.05
 STOP_TIMEOUT_S = 600.0
@@ -109,7 +110,7 @@ class RunningTrial:
             raise self._error
         return self._read_report(find_checkpoint(self._run.checkpoints, "last")), True
 
-    def _read_report(self, checkpoint: Path) -> TrialReport | None:
+    def _read_report(self, checkpoint: AnyPath) -> TrialReport | None:
         """Returns the report in a checkpoint. None if it was reported before, or has no metric, as before a
         preemption."""
         meta = read_meta(checkpoint)

@@ -100,7 +100,9 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tin
     def submit(name: str, exit_code: int = 0) -> str:
         for cache in two.folder.glob("h*/mnt/cache/raylm"):
             shutil.rmtree(cache)
-        return call(*train_command(name, *SETTINGS, "--json"), exit_code=exit_code).splitlines()[-1]
+        output = call(*train_command(name, *SETTINGS, "--json"), exit_code=exit_code)
+        print(output)
+        return "".join(line for line in output.splitlines() if line.startswith('{"run_dir"'))
 
     def download() -> str:
         shutil.rmtree(stored, ignore_errors=True)

@@ -190,9 +190,7 @@ class CheckpointWriter:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
         retry(_write_json, folder / META_FILE, asdict(meta))
-        for path in retry(lambda: list(folder.glob("*.safetensors*"))):
-            if path.name not in meta.files:  # a receipt, or another group's shard
-                retry(delete_path, path)
+        retry(_delete_unlisted_files, folder, meta)
         if isinstance(folder, Path):
             _rename_durably(folder, target.name)
 
@@ -206,6 +204,13 @@ def _delete_leftovers(root: AnyPath) -> None:
     for folder in list_checkpoint_folders(root):
         if not (folder / META_FILE).is_file():
             folder.delete()
+
+
+def _delete_unlisted_files(folder: AnyPath, meta: CheckpointMeta) -> None:
+    """Deletes the receipts, and the shards of other groups of workers."""
+    for path in folder.glob("*.safetensors*"):
+        if path.name not in meta.files:
+            delete_path(path)
 
 
 def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:

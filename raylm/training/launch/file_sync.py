@@ -129,8 +129,9 @@ def read_states(root: Path) -> dict[str, FileState]:
     states = {}
     for path in [*root.iterdir(), *root.glob("hosts/*"), *root.glob("ranks/*"), *root.glob("rows/*/*")]:
         if path.is_file() and not path.name.startswith(".") and path.name not in _REQUESTS:
-            status = path.stat()
-            states[str(path.relative_to(root))] = FileState(status.st_ino, status.st_size, status.st_mtime_ns)
+            with suppress(FileNotFoundError):  # the worker has just deleted it
+                status = path.stat()
+                states[str(path.relative_to(root))] = FileState(status.st_ino, status.st_size, status.st_mtime_ns)
     return states
 
 
