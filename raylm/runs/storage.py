@@ -75,6 +75,7 @@ def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None
     store = run.store
     if not isinstance(store, RemotePath):
         return
+    delete_path(run.path / _VERSIONS_FILE)  # so a leftover worker can't upload a half-restored copy
     clear_working_copy(run)
     for name in store.list_sizes():
         parts = name.split("/")
@@ -90,7 +91,10 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
     if not run.uri:
         yield
         return
-    (run.store / MARKER).write_bytes(run.token.encode())
+    store = run.store
+    (store / MARKER).write_bytes(run.token.encode())
+    for name in json.loads((run.path / _VERSIONS_FILE).read_text()).keys() - _list_versions(run).keys():
+        delete_path(store / name)  # this attempt has removed it, such as the previous one's failure.txt
     retry(upload_history, run)
     ended = threading.Event()
 
@@ -130,8 +134,6 @@ def upload_history(run: RunDir) -> None:
             raise RunDirError(str(store), "was deleted or taken over by a newer job.", "Give each job its own run.dir.")
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
-        for name in stored.keys() - current.keys():
-            delete_path(store / name)
         for name in sorted(current, key=lambda name: name == EVENTS_FILE):  # last, since it says that the run is done
             if current[name] != stored.get(name):
                 with suppress(FileNotFoundError):  # it was just deleted

@@ -7,6 +7,12 @@ from tests.cluster.conftest import Hosts
 from tests.conftest import PAIRS, write_conversations
 
 NO_DASHBOARD = "--include-dashboard=false"
+ASK = """
+import json, urllib.request as web
+body = json.dumps({"model": "m", "prompt": "hello", "max_tokens": 4}).encode()
+request = web.Request("http://10.77.0.1:8000/v1/completions", body, {"Content-Type": "application/json"})
+print(web.urlopen(request, timeout=120).read().decode())
+"""
 
 
 def train_command(run_dir: str, *options: str) -> list[str]:

@@ -8,18 +8,12 @@ import pytest
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import Hosts
-from tests.cluster.support import NO_DASHBOARD, share_inputs, train_command
+from tests.cluster.support import ASK, NO_DASHBOARD, share_inputs, train_command
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-ASK = """
-import json, urllib.request as web
-body = json.dumps({"model": "m", "prompt": "hello", "max_tokens": 4}).encode()
-request = web.Request("http://10.77.0.1:8000/v1/completions", body, {"Content-Type": "application/json"})
-print(web.urlopen(request, timeout=120).read().decode())
-"""
 REWARDS = """
 def vowels(completions):
     return [sum(map(text.count, "aeiou")) / (1 + len(text)) for text in completions]

@@ -184,7 +184,7 @@ def build_callbacks(
         from raylm.training.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data, store_history)  # from here on, the weights are those of the checkpoint
+    yield Checkpoints(data.find_window_start, store_history)  # from here on, the weights are the checkpoint's
     yield RowLog()
     yield Heartbeat()
     yield StopRequests(is_node_preempted)
