@@ -26,7 +26,7 @@ def add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     if config.tasks or config.data or config.suite:
         return config
     data_config = None
-    if not is_server_url(config.model) and (location := find_run(config.model)):
+    if not is_server_url(config.model) and (location := find_run(config.model, CONFIG_FILE)):
         with open_existing_run(location, [CONFIG_FILE]) as run:
             data_config = run.read_data_config()
     if data_config is None or not data_config.eval:

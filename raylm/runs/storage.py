@@ -54,13 +54,13 @@ def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAM
         yield run
 
 
-def find_run(model: str) -> str | None:
+def find_run(model: str, needed_file: str = MARKER) -> str | None:
     """Returns the folder or URI of the run that a model belongs to: a run, a sweep, or a file or folder in a run."""
     path = parse_path(find_exported_model(model))
     folders = (path, path.parent) if path.is_dir() or path.is_file() else ()
     for folder in folders:
         with suppress(StorageError):  # the credentials may cover only the model
-            if (folder / MARKER).is_file():
+            if (folder / needed_file).is_file():
                 return to_location(folder)
     return None
 

@@ -19,6 +19,7 @@ from raylm.inference.generate import run_generation
 from raylm.models.lora.files import check_adapter_folder
 from raylm.models.lora.load import load_base_with_adapter
 from raylm.serving.lora.checks import resolve_adapters
+from raylm.weights.merge import run_merge
 from tests.models.test_families import SMALL
 from tests.serving.lora.support import build_adapter, edit_config, only_pickle
 from tests.tiny import build_tiny_model
@@ -148,7 +149,7 @@ def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -
     adapter = build_adapter(tmp_path / "adapter", model, seed=1)
     for use in (
         lambda: check_adapter_folder(str(adapter), str(model)),
-        lambda: load_base_with_adapter(ModelConfig(path=str(model)), adapter, num_tokens=0),
+        lambda: run_merge(adapter, tmp_path / "merged", str(model)),
         lambda: resolve_adapters(ServeArgs(model=str(model), adapter=str(adapter))),
     ):
         with pytest.raises(ModelError, match="is already part of"):
