@@ -97,7 +97,7 @@ def test_a_checkpoint_that_cannot_be_written(config: TrainConfig, monkeypatch: p
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        patch.setattr("safetensors.torch.save_file", fail)
+        patch.setattr("raylm.runs.checkpoints.shard.serialize_shard", fail)
         with pytest.raises(CheckpointError, match="cannot be written") as caught:
             train(config)
     follow(caught.value, config)
