@@ -16,6 +16,7 @@ from raylm.data.sources.copies import CopyFolder
 from raylm.data.sources.objects import DataObject
 from raylm.errors import CheckpointError, DataError
 from raylm.runs.metrics import read_metrics
+from raylm.utils.remote_path import parse_path
 from tests import in_process
 from tests.conftest import PAIRS
 from tests.tables import TABLE, assert_converted, read_dataset, read_files, save_object
@@ -161,7 +162,9 @@ def test_another_machine_resumes_with_the_copy_in_object_storage(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))
     failing = ray.data.range(1).map(lambda row: 1 / 0)
     result = in_process.train(settings, {"data.train": failing, "training.resume": "auto", "training.max_steps": 3})
-    assert list(read_losses(Path(result.run_dir))) == [3]
-    config = Path(result.run_dir) / "config.yaml"
+    assert result.metrics_dataframe["step"].tolist() == [1, 2, 3]
+    config = tmp_path / "config.yaml"
+    config.write_bytes((parse_path(result.run_dir) / config.name).read_bytes())
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "third"))
     assert in_process.train(config, ["training.resume=auto", "training.max_steps=4"]).steps == 4
     assert raylm.explain(result.run_dir, step=4)[0].text.startswith("<|im_start|>user\nquestion")
