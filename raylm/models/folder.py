@@ -107,6 +107,8 @@ def resolve_model_folder(path: str, revision: str | None = None, *, needs_weight
 
     needs_weights: see `locate_model`.
     """
+    if get_scheme(path) and not needs_weights:  # saves requests: `fetch_model` checks the small files
+        return open_model_uri(path).url
     location = locate_model(path, needs_weights=needs_weights)
     if location.kind != "gguf":
         return location.path
@@ -175,7 +177,7 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
     """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
 
-    if locate_model(path, needs_weights=False).kind != "hub":
+    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
         return revision
     config_file = try_to_load_from_cache(path, "config.json", revision=revision)
     return Path(config_file).parent.name if isinstance(config_file, str) else revision
@@ -196,7 +198,7 @@ def get_loaded_commit(hf_config: "PreTrainedConfig") -> str | None:
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
     """Returns the commit that a revision of a hub model names now, and downloads its configuration. Returns `revision`
     for other models, and if the download fails."""
-    if locate_model(path, needs_weights=False).kind != "hub":
+    if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
         return revision
     fetch_model_files(["config.json"], path, revision)
     return find_downloaded_commit(path, revision)
