@@ -46,6 +46,7 @@ RUNS = {
     "expert_layer": "--rounds 3",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3",
+    "first_step": "--rounds 3",
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
     "banking77": "DATA/banking77",
     "grpo_losses": "",

@@ -4,6 +4,7 @@ Ray Data passes Arrow blocks between stages, so each value travels as a pickle. 
 raised at the end, because Ray Data would wrap it and log a traceback.
 """
 
+import logging
 import math
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,8 +32,7 @@ def from_values(values: Sequence[object], *, block_bytes: int = 1) -> "Dataset":
     require_ray()
     import ray.data
 
-    dataset = ray.data.from_items([_pack(value) for value in values], override_num_blocks=len(values))
-    dataset.context.enable_progress_bars = False
+    dataset = ray.data.from_items([pack_value(value) for value in values], override_num_blocks=len(values))
     dataset.context.target_max_block_size = block_bytes
     return dataset
 
@@ -42,9 +42,9 @@ def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], It
 
     def stage(row: _Row) -> Iterator[_Row]:
         try:
-            yield from map(_pack, function(_unpack(row)))
+            yield from map(pack_value, function(_unpack(row)))
         except DataError as error:
-            yield _pack(error)
+            yield pack_value(error)
 
     stage.__name__ = function.__name__
     return stage
@@ -57,8 +57,15 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     name: the execution's name in Ray's dashboard.
     """
     dataset.set_name(name)
-    for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
-        yield from map(_unpack, block.to_pylist())
+    dataset.context.enable_progress_bars = False
+    ray_logger = logging.getLogger("ray.data")
+    level = ray_logger.level  # which the user's own datasets keep
+    ray_logger.setLevel(logging.ERROR)
+    try:
+        for block in dataset.iter_batches(batch_size=None, batch_format="pyarrow"):
+            yield from map(_unpack, block.to_pylist())
+    finally:
+        ray_logger.setLevel(level)
 
 
 def place_reads(*, is_local: bool, is_background: bool = False) -> dict[str, Any]:
@@ -99,12 +106,13 @@ def _share_cpus(cpus_per_task: int) -> int:
     return math.ceil(num_cpus / cpus_per_task)
 
 
-def _pack(value: object) -> _Row:
+def pack_value(value: object) -> _Row:
+    """Returns the row that carries a value to the next stage, or to `stream_values`."""
     return {"value": pickle.dumps(value)}
 
 
 def _unpack(row: _Row) -> Any:
-    value = pickle.loads(row["value"])  # noqa: S301  (written by `_pack`, within this Ray job)
+    value = pickle.loads(row["value"])  # noqa: S301  (written by `pack_value`, within this Ray job)
     if isinstance(value, DataError):
         raise value
     return value

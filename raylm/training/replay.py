@@ -30,6 +30,7 @@ from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
+from raylm.utils.imports import is_object_name
 
 logger = logging.getLogger(__name__)
 
@@ -145,6 +146,8 @@ def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str
         "run.storage_path": None,
         "training.resume": resume,
         "training.max_time_s": None,
+        # Python objects aren't stored. The result lists this among its changes.
+        "training.callbacks": [name for name in config.training.callbacks if not is_object_name(name)],
         "metrics": {"report_to": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
         "checkpoint.mirror": None,
     }

@@ -67,6 +67,7 @@ def working_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("working-dir")
     shutil.copytree(ROOT / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "examples/tiny.yaml", folder)
+    shutil.copy(ROOT / "examples/tickets.csv", folder)
     write_conversations(folder / "train.json", PAIRS)
     write_conversations(folder / "eval.json", PAIRS[:6])
     chats = [{"messages": [{"role": "user", "content": question}]} for question in QUESTIONS]
@@ -174,6 +175,19 @@ def test_each_file_in_jobs_has_a_test() -> None:
         assert f"test_{file.stem}_runs_as_a_job" in globals()
 
 
+def test_train_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
+    run_dir = tmp_path / "run"
+    settings = [f"model.path={tiny_model_dir}", f"run.dir={run_dir}", "training.max_steps=3"]
+    job = submit("train_dataset", "tickets.csv", *settings)
+    assert job.returncode == 0, job.stdout[-4000:]
+    assert re.search(r"strategy +deepspeed.*\n +workers +2 on CPU", job.stdout), job.stdout
+    assert json.loads((run_dir / "data.json").read_text())["used"] == 340
+    assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3]
+    assert (run_dir / "export/model.safetensors").is_file()
+    for noise in ("core_worker.cc", "Reporting training result", "untested optimizer", "Running Dataset", "pid="):
+        assert noise not in job.stdout
+
+
 def test_train_runs_as_a_job(
     submit: Submit, working_dir: Path, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,7 +204,7 @@ def test_train_runs_as_a_job(
     assert "the model uses the attention implementation segments" in job.stdout
     assert re.search(f"{block}  run directory  {run_dir}\n", job.stdout), job.stdout
     assert re.search(r"^[\d-]{10} [\d:]{8} INFO .*step 4/4  loss \S+  [\d,]+ tokens/s", job.stdout, re.MULTILINE)
-    assert "starting Ray" not in job.stdout
+    assert "started a local Ray" not in job.stdout
     assert "core_worker.cc" not in job.stdout
 
     state = read_ray_train_state(run_dir)

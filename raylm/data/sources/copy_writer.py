@@ -13,7 +13,6 @@ import hashlib
 import logging
 import math
 import os
-import pickle
 import re
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,6 +28,7 @@ from raylm.data.schema import RowProblem
 from raylm.data.sources.object_rows import encode_object
 from raylm.data.sources.objects import DataObject
 from raylm.data.sources.table_rows import JSON_COLUMN
+from raylm.data.stages import as_stage, from_values, pack_value, stream_values
 from raylm.errors import DataError, first_line
 from raylm.utils.ray_internals import copy_with_own_context
 from raylm.utils.urls import hide_secrets
@@ -130,7 +130,7 @@ class CopyWriter:
                 if isinstance(chunk, Chunk):
                     with suppress(OSError):
                         result = self._stage(chunk)
-                yield pa.table({"result": [pickle.dumps(result)]})
+                yield pa.Table.from_pylist([pack_value(result)])
 
         dataset = copy_with_own_context(data_object.value)
         dataset.context.execution_options.preserve_order = True
@@ -138,23 +138,17 @@ class CopyWriter:
             dataset = dataset.limit(max_rows)
         # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
         staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None)
-        staged.set_name(f"raylm-copy-{data_object.name}")
-        for table in staged.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=0):
-            yield from (pickle.loads(row["result"]) for row in table.to_pylist())  # noqa: S301  (our own tasks)
+        return stream_values(staged, name=f"raylm-copy-{data_object.name}")
 
     def _write_on_ray(self, plans: Sequence[_FilePlan], name: str) -> set[str]:
         """Returns the paths that the tasks were able to write."""
-        import ray.data
 
-        def write_parquet(row: dict[str, int]) -> Iterator[dict[str, str]]:
-            plan = plans[row["item"]]
+        def write_parquet(plan: _FilePlan) -> Iterator[str]:
             with suppress(OSError):
                 self._write_file(plan)
-                yield {"path": plan.path}
+                yield plan.path
 
-        written = ray.data.from_items(list(range(len(plans))), override_num_blocks=len(plans)).flat_map(write_parquet)
-        written.set_name(name)
-        return {row["path"] for row in written.iter_rows()}
+        return set(stream_values(from_values(plans).flat_map(as_stage(write_parquet)), name=name))
 
     def _stage(self, chunk: Chunk) -> Chunk:
         with self.filesystem.open_output_stream(f"{self.staging}/{chunk.name}") as stream:

@@ -40,7 +40,7 @@ from raylm.training.launch.nodes import (
 )
 from raylm.training.launch.ray_reports import report_to_ray_train
 from raylm.training.launch.startup import import_model_code
-from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables, uses_local_ray
+from raylm.utils.cluster import WORKER_ENVIRONMENT, quiet_ray, set_default_variables, uses_local_ray
 from raylm.utils.filesystem import get_basename, join_url
 from raylm.utils.formatting import format_count
 from raylm.utils.locks import lock_file
@@ -86,6 +86,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     import ray.train
     import torch
 
+    quiet_ray()
     job: WorkerJob = train_loop_config["job"]
     context = ray.train.get_context()
     rank = context.get_world_rank()
@@ -149,7 +150,6 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
             storage_path=str(job.run.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
-            logging_config=train.LoggingConfig(log_level="WARNING"),
             callbacks=[_stop_on_lasting_errors(job), make_controller_callback(_StartTimeout(job).update)],
         ),
     }

@@ -1,5 +1,6 @@
 """Shortens the wait for the first step, which is mostly spent importing packages and starting Ray."""
 
+import atexit
 import gc
 import os
 import sys
@@ -43,5 +44,6 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     try:
         import_module(name)
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or Triton would report them as leaks
     finally:
         gc.enable()

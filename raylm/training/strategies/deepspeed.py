@@ -14,6 +14,7 @@ Trainable weights are fp32, with autocast, as in other strategies. They are upda
 
 import contextlib
 import io
+import logging
 import os
 import warnings
 from collections.abc import Callable, Mapping
@@ -282,6 +283,7 @@ class DeepspeedStrategy(Strategy):
         for key in ("offload_optimizer", "offload_param"):
             if key in zero_config:  # copies from pageable memory are slow
                 zero_config[key] = {"pin_memory": self.device.type == "cuda", **zero_config[key]}
+        logging.getLogger("DeepSpeed").addFilter(_is_relevant)
         self._engine, *_ = deepspeed.initialize(
             model=_EngineModule(self.module),
             optimizer=_UpdateHook([parameter for _, parameter in trainable], self._update_flat),
@@ -362,3 +364,8 @@ def init_deepspeed(device: torch.device) -> ModuleType:
         with contextlib.redirect_stdout(io.StringIO()):
             deepspeed.init_distributed(dist_backend=dist.get_backend(), auto_mpi_discovery=False)
     return deepspeed
+
+
+def _is_relevant(record: logging.LogRecord) -> bool:
+    """DeepSpeed sees only `_UpdateHook`, so it would call even AdamW an untested optimizer."""
+    return "untested optimizer" not in str(record.msg)

@@ -1,0 +1,34 @@
+"""Streams a `ray.data.Dataset` into two Ray Train workers that fine-tune with DeepSpeed ZeRO-3.
+
+    ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv run.dir=/shared/runs/tickets
+
+Further arguments change settings, such as `training.method=lisa` or `cluster.num_workers=8`. To follow a batch from
+here, read `run_training` in raylm/training/run.py.
+"""
+
+import sys
+
+import ray
+
+import raylm
+
+
+def to_chat(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
+    """Turns a support ticket into a conversation. Only the reply is trained on."""
+    question = {"role": "user", "content": ticket["customer_message"]}
+    reply = {"role": "assistant", "content": ticket["agent_reply"]}
+    return {"messages": [question, reply]}
+
+
+if __name__ == "__main__":
+    tickets_csv, *overrides = sys.argv[1:]
+    with raylm.connect():
+        chats = ray.data.read_csv(tickets_csv).map(to_chat)
+        config = {
+            "model": {"path": "HuggingFaceTB/SmolLM2-135M-Instruct"},
+            "data": {"train": chats, "eval_ratio": 0.1, "max_seq_len": 256},
+            "training": {"strategy": "deepspeed", "num_epochs": 1, "resume": "auto"},
+            "deepspeed": {"stage": 3},
+            "cluster": {"num_workers": 2},
+        }
+        print(raylm.train(config, overrides))

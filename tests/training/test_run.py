@@ -1,0 +1,58 @@
+"""Which launcher a run gets, and when it starts Ray."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.metrics import read_metrics
+from raylm.training.launch.in_process import fits_in_process
+from tests.conftest import PAIRS, WriteDataset
+from tests.training.support import make_config
+
+TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
+
+
+@pytest.mark.parametrize(
+    ("setting", "num_gpus", "fits"),
+    [
+        ("training.method=lisa", 0, True),
+        ("training.method=lisa", 1, False),
+        ("cluster.use_gpu=false", 1, True),
+        ("cluster.use_gpu=true", 0, False),
+        ("cluster.num_workers=2", 0, False),
+        ("training.strategy=deepspeed", 0, False),
+        ("cluster.address=head:6379", 0, False),
+        ("cluster.label_selector={zone: a}", 0, False),
+    ],
+)
+def test_only_a_single_local_cpu_worker_is_a_plain_call(
+    setting: str, num_gpus: int, fits: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("RAYLM_OWN_RAY", "RAY_ADDRESS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("raylm.utils.cluster.is_connected", lambda: False)
+    monkeypatch.setattr("raylm.utils.cluster.count_usable_gpus", lambda: num_gpus)
+    assert fits_in_process(make_config(tmp_path, tmp_path, setting)) == fits
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_dir")
+def test_the_command_starts_ray_only_for_data_that_needs_it(
+    tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    command = [sys.executable, "-m", "raylm.cli", "train", str(TINY), f"model.path={tiny_model_dir}"]
+    command += [f"data.train={write_dataset(PAIRS * 4)}", "data.cache=false"]
+    environment = {name: value for name, value in os.environ.items() if name != "RAYLM_OWN_RAY"}
+    losses = []
+    for piece_bytes, starts_ray in [(2**21, False), (2048, True)]:
+        run_dir = tmp_path / str(piece_bytes)
+        settings = [f"data.piece_bytes={piece_bytes}", f"run.dir={run_dir}"]
+        done = subprocess.run([*command, *settings], env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        assert ("started a local Ray" in done.stderr) == starts_ray
+        assert "leaked" not in done.stderr
+        losses.append([line["train/loss"] for line in read_metrics(run_dir)])
+    assert losses[0] == losses[1] != []
