@@ -168,7 +168,7 @@ def run_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
     def load(name: str, method: str = "full") -> FsdpStrategy:
         config = config_of(name, ranks, folder, method=method)
         module = load_module(config)
-        return FsdpStrategy(module, lambda named: build_optimizer(named, config.optimizer), cpu, config.fsdp_or_default)
+        return FsdpStrategy(module, lambda named: build_optimizer(named, config.optimizer), cpu, config.fsdp)
 
     def step(strategy: FsdpStrategy) -> None:
         batch = collate([np.arange(16, dtype=np.int32)], [np.ones(16, bool)])
@@ -218,9 +218,7 @@ def run_qlora_rank(rank: int, ranks: int, folder: Path) -> tuple[float, ...]:
         config = config_of(name, ranks, folder, method="qlora")
         with Peak() as loading:
             module = load_module(config)
-            FsdpStrategy(
-                module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, config.fsdp_or_default
-            )
+            FsdpStrategy(module, lambda named, c=config: build_optimizer(named, c.optimizer), cpu, config.fsdp)
     share = sum(p.to_local().nbytes for p in module.parameters()) / MIB
     dist.barrier()
     return rank, loading.mib, share

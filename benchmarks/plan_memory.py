@@ -140,7 +140,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.lisa import Lisa
     from raylm.training.step import train_step
-    from raylm.training.strategies.registry import build_strategy
+    from raylm.training.strategies.build import build_strategy
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
@@ -191,7 +191,7 @@ def _work(options: argparse.Namespace) -> None:
     )
     lisa = None
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
+        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
     held = 0
     update = strategy.optimizer_step
 
@@ -208,7 +208,7 @@ def _work(options: argparse.Namespace) -> None:
     vocabulary = model.config.vocab_size
     for step in range(options.steps):
         if lisa:  # one step early, so that the blocks of the third step have optimizer state
-            strategy.train_only(lisa.select_parameters((step + 1) // config.lisa_or_default.interval_steps))
+            strategy.train_only(lisa.select_parameters((step + 1) // config.lisa.interval_steps))
         if options.allocations and late and step == 1:
             gc.collect()
             base = _held() - held_before

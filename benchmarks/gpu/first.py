@@ -38,7 +38,7 @@ from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.training.step import train_step
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.registry import build_strategy
+from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import measure_memory, measure_peak_flops
 
 GPU = torch.device("cuda", 0)

@@ -45,7 +45,7 @@ from raylm.training.callbacks.lisa import Lisa
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.step import train_step
-from raylm.training.strategies.registry import build_strategy
+from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import measure_memory
 
 GIB = 2**30
@@ -162,11 +162,11 @@ def measure(config: TrainConfig, device: torch.device) -> dict[str, float]:
     )
     lisa = None
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0)
+        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
     rng = np.random.default_rng(strategy.rank)
     shape = (config.count_gradient_accumulation_steps(), config.data.max_seq_len)
     for step in range(4 if lisa else 2):  # the second step has optimizer state
-        interval, position = divmod(step, config.lisa_or_default.interval_steps)
+        interval, position = divmod(step, config.lisa.interval_steps)
         if lisa and position == 0:
             strategy.train_only(lisa.select_parameters(interval))
         rows = rng.integers(3, module.model.config.vocab_size, shape, dtype=np.int32)

@@ -10,6 +10,7 @@ from pydantic import (
     AfterValidator,
     BaseModel,
     ConfigDict,
+    Field,
     JsonValue,
     ValidationInfo,
     ValidatorFunctionWrapHandler,
@@ -139,6 +140,11 @@ class BaseConfig(BaseModel):
     @classmethod
     def read_scalars(cls, value: Any, info: ValidationInfo) -> Any:
         return read_scalars(value, _collect_field_types(cls, str(info.field_name)))
+
+
+OptionalSection = Annotated[ValueT, Field(exclude_if=lambda section: not section.model_fields_set)]
+"""A section that only some runs use, such as `lora`. Code can always read it, but setting it for a run that doesn't use
+it is an error. That's why it's stored only if it was set, and why `lora=null` unsets it."""
 
 
 @cache

@@ -239,7 +239,7 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
     hidden_size: of the model; determines the size of the buckets.
     world_size: number of ranks; default: the maximum that the configuration allows.
     """
-    deepspeed = config.deepspeed_or_default
+    deepspeed = config.deepspeed
     content = _get_content(config)
     values = _flatten_json(content)
     accumulation_steps = config.count_gradient_accumulation_steps(world_size)
@@ -284,7 +284,7 @@ def _read_json(path: str) -> dict[str, Any]:
 
 
 def _get_content(config: TrainConfig) -> Mapping[str, Any]:
-    content = config.deepspeed_or_default.config or {}
+    content = config.deepspeed.config or {}
     assert not isinstance(content, str), "load_config reads the file"
     return content
 

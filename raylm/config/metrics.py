@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, OptionalSection
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
@@ -60,8 +60,8 @@ class MetricsConfig(BaseConfig):
     """Name that related runs share: the group in W&B, a tag `group` in MLflow."""
     tags: tuple[Name, ...] = ()
     """Tags such as `baseline` or `team=nlp`. MLflow stores the latter as name and value."""
-    wandb: WandbConfig | None = None
-    mlflow: MlflowConfig | None = None
+    wandb: OptionalSection[WandbConfig] = WandbConfig()
+    mlflow: OptionalSection[MlflowConfig] = MlflowConfig()
 
     @field_validator("report_to")
     @classmethod
@@ -80,18 +80,8 @@ class MetricsConfig(BaseConfig):
     @model_validator(mode="after")
     def check_tracker_sections(self) -> Self:
         for name in ("wandb", "mlflow"):
-            if getattr(self, name) is not None and name not in self.report_to:
+            if name in self.model_fields_set and name not in self.report_to:
                 raise ValueError(
                     f"section metrics.{name} needs {name} in metrics.report_to. Add it, or remove the section"
                 )
         return self
-
-    @property
-    def wandb_or_default(self) -> WandbConfig:
-        """Settings for W&B, with defaults if the section is not set."""
-        return self.wandb or WandbConfig()
-
-    @property
-    def mlflow_or_default(self) -> MlflowConfig:
-        """Settings for MLflow, with defaults if the section is not set."""
-        return self.mlflow or MlflowConfig()

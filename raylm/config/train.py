@@ -1,13 +1,11 @@
 """The configuration of a training run, and the rules between its sections."""
 
 import math
-from collections.abc import Callable
-from operator import attrgetter
 from typing import Any, Literal, Self
 
 from pydantic import model_validator
 
-from raylm.config.base import BaseConfig, ValueT, flatten_settings
+from raylm.config.base import BaseConfig, OptionalSection, ValueT, flatten_settings
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
@@ -44,176 +42,6 @@ def get_default_learning_rate(method: str, objective: str) -> float:
     return BASE_LEARNING_RATE
 
 
-def _make_section_rule(section: str, setting: str, *users: str) -> "Rule":
-    """Returns the rule that a section needs one of some values of `training.SETTING`. users: these values."""
-    return (
-        lambda c: getattr(c, section) is not None and getattr(c.training, setting) not in users,
-        f"section {section} excludes training.{setting}={{1.{setting}}}. Set training.{setting}={' or '.join(users)}, "
-        f"or remove the section: {section}=null",
-    )
-
-
-EXCLUSIONS = (
-    ("training.method=qlora", "training.strategy=deepspeed", "which cannot shard NF4. Set training.strategy=fsdp"),
-    ("training.precision=fp16", "cluster.use_gpu=false", "which makes it slow. Set training.precision=auto"),
-    ("training.precision=fp16", "training.strategy=deepspeed", "Set training.precision=bf16 or fp32"),
-    ("training.ema_decay", "training.method=lisa", "which deletes the state of frozen blocks. Remove it"),
-    ("training.ema_decay", "training.strategy=deepspeed", "Set training.strategy=fsdp, or remove it"),
-    ("training.compile", "training.strategy=deepspeed", "which gathers weights in a block. Set strategy=fsdp"),
-    ("training.compile", "training.method=qlora", "whose 4-bit kernels cannot be compiled. Set training.method=lora"),
-    (
-        "training.method=trainable_tokens",
-        "objective.name=reward",
-        "which trains a score head. Set training.method=lora",
-    ),
-    ("training.method=qlora", "rollout", "whose engines generate with the original weights. Set training.method=lora"),
-    ("lora.expert_rank", "lora.dropout", "which PEFT does not support for experts. Set lora.dropout=0"),
-    ("lora.expert_rank", "lora.use_dora", "which PEFT does not support for experts. Remove it"),
-    ("objective.function", "loss.label_smoothing", "which belongs to the next-token loss. Remove it"),
-    ("objective.function", "optimizer.name=sophia", "whose curvature is that of the next-token loss. Use adamw"),
-    ("run.overwrite", "training.resume", "which continues the earlier run. Set run.overwrite=false"),
-)
-"""Settings that cannot be combined, with the reason and the remedy. Without a value: if the setting is used."""
-Rule = tuple[Callable[["TrainConfig"], Any], str]
-RULES: tuple[Rule, ...] = (
-    (
-        lambda c: c.training.strategy == "single" and c.cluster.max_workers > 1,
-        "training.strategy=single excludes cluster.num_workers={0.cluster.max_workers}. Set training.strategy=auto, "
-        "or cluster.num_workers=1",
-    ),
-    (
-        lambda c: (
-            c.model.rope is not None
-            and c.model.rope.type == "dynamic"
-            and (c.data.packing or c.training.micro_batch_size > 1)
-        ),
-        "model.rope.type=dynamic excludes data.packing and training.micro_batch_size above 1: its frequencies depend "
-        "on the longest sequence of a batch. Set data.packing=false and micro_batch_size=1, or use yarn",
-    ),
-    (
-        lambda c: c.rollout is not None and "://" in (c.run.storage_path or ""),
-        "objective.name={0.objective.name} needs a folder that all nodes share. Set run.storage_path to one",
-    ),
-    _make_section_rule("lora", "method", "lora", "qlora"),
-    (
-        lambda c: c.lora and c.lora.expert_alpha and not c.lora.expert_rank and not c.lora.adapter,
-        "lora.expert_alpha has no effect without adapters on experts. Set lora.expert_rank=auto, or remove it",
-    ),
-    _make_section_rule("lisa", "method", "lisa"),
-    _make_section_rule("fsdp", "strategy", "fsdp"),
-    _make_section_rule("deepspeed", "strategy", "deepspeed"),
-    (
-        lambda c: (size := c.fsdp_or_default.shard_size) and (c.cluster.is_elastic or c.cluster.max_workers % size),
-        "fsdp.shard_size={0.fsdp.shard_size} does not divide cluster.num_workers={0.cluster.num_workers}. Set "
-        "cluster.num_workers to a multiple of it",
-    ),
-    (
-        lambda c: (
-            (size := c.training.sequence_parallel_size) > 1 and (c.cluster.is_elastic or c.cluster.max_workers % size)
-        ),
-        "training.sequence_parallel_size={1.sequence_parallel_size} does not divide cluster.num_workers="
-        "{0.cluster.num_workers}. Set cluster.num_workers to a multiple of it",
-    ),
-    (
-        lambda c: (
-            c.training.sequence_parallel_size > 1
-            and (c.model.attention, c.objective.name, c.training.compile, c.loss.neftune_alpha)
-            != ("segments", "sft", False, 0)
-        ),
-        "training.sequence_parallel_size needs model.attention=segments and objective.name=sft, and excludes "
-        "training.compile and loss.neftune_alpha. Change these settings",
-    ),
-    (
-        lambda c: c.training.sequence_parallel_size > 1 and c.loss.router_aux_loss_coef,
-        "loss.router_aux_loss_coef excludes training.sequence_parallel_size={1.sequence_parallel_size}: the loss needs "
-        "all tokens of a sequence on one rank. Remove one of them",
-    ),
-    (
-        lambda c: c.training.freeze and not c.method.freezes,
-        "training.freeze excludes training.method={1.method}, which does not train the base weights. Set "
-        f"training.method={' or '.join(name for name, spec in METHODS.items() if spec.freezes)}, or remove it",
-    ),
-    (
-        lambda c: "://" in c.run.dir,
-        "run.dir={0.run.dir} is a URI. Set run.storage_path to the URI, and run.dir to a name",
-    ),
-    (
-        lambda c: (c.training.evaluates_at_intervals or c.training.eval_on_start) and not c.data.has_evaluation,
-        "training.evals_per_epoch, eval_interval_steps and eval_on_start need data.eval. Set data.eval or "
-        "data.eval_ratio, or remove them",
-    ),
-    (
-        lambda c: c.exports_best and not (c.training.evaluates_at_intervals and c.checkpoint.keep_best),
-        "export.which=best, the default with early stopping, needs evaluations during the run and "
-        "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last",
-    ),
-    (
-        lambda c: c.objective.spec.row_kind != SUPERVISED and (c.loss != LossConfig() or c.data.loss_on == "all"),
-        "section loss and data.loss_on=all are for objective.name=sft, not {0.objective.name}. Remove them",
-    ),
-    (
-        lambda c: c.objective.spec.row_kind in (PAIRS, LABELED) and c.data.truncation == "keep_end",
-        "data.truncation={0.data.truncation} excludes objective.name={0.objective.name}: both sides need the same "
-        "prompt. Set data.truncation=drop or keep_start",
-    ),
-    (
-        lambda c: c.objective.is_online and not c.rollout,
-        "objective.name={0.objective.name} generates rollouts during training and needs their rewards. Set "
-        "rollout.rewards=file.py:function",
-    ),
-    (
-        lambda c: c.objective.distills and not c.objective.teacher,
-        "objective.name={0.objective.name} needs the model to learn from. Set objective.teacher to a larger model of "
-        "the same family",
-    ),
-    (
-        lambda c: c.objective.teacher and c.objective.policy_gradient and c.objective.policy_gradient.kl_weight == 0,
-        "objective.teacher is the model of the KL term, which objective.kl_weight=0 disables. Set objective.kl_weight, "
-        "or objective.name=online_distill",
-    ),
-    (
-        lambda c: (
-            c.rollout
-            and not (c.rollout.rewards or c.rollout.is_multi_turn)
-            and (c.objective.name != "online_distill" or c.data.has_evaluation)
-        ),
-        "objective.name={0.objective.name} with these data needs rewards of the rollouts. Set "
-        "rollout.rewards=file.py:function",
-    ),
-    (
-        lambda c: c.rollout and c.rollout.agent and c.rollout.environment,
-        "rollout.agent and rollout.environment exclude each other: an agent has its own tools. Remove one",
-    ),
-    (
-        lambda c: c.rollout and c.rollout.is_multi_turn and c.rollout.timeout_s >= c.cluster.stuck_timeout_s,
-        "rollout.timeout_s={0.rollout.timeout_s:g} is not below cluster.stuck_timeout_s={0.cluster.stuck_timeout_s:g}, "
-        "so one slow conversation would restart the workers. Raise cluster.stuck_timeout_s, or lower rollout.timeout_s",
-    ),
-    (
-        lambda c: c.rollout and c.rollout.rewards and c.rollout.reward_timeout_s >= c.cluster.stuck_timeout_s,
-        "rollout.reward_timeout_s={0.rollout.reward_timeout_s:g} is not below cluster.stuck_timeout_s="
-        "{0.cluster.stuck_timeout_s:g}, so one slow call would restart the workers. Raise cluster.stuck_timeout_s, or "
-        "lower rollout.reward_timeout_s",
-    ),
-    (
-        lambda c: c.rollout and c.rollout.num_generations == 1 and c.objective.is_online and not c.objective.distills,
-        "objective.name={0.objective.name} compares the rollouts of a prompt. Set rollout.num_generations=2 or more",
-    ),
-    (
-        lambda c: c.rollout and not c.objective.is_online and not c.data.eval,
-        "with objective.name={0.objective.name}, section rollout measures the reward of completions for data.eval. Set "
-        "data.eval, or objective.name=grpo to train on rollouts",
-    ),
-    (
-        lambda c: c.rollout and c.rollout.max_tokens >= c.data.max_seq_len,
-        "rollout.max_tokens={0.rollout.max_tokens} leaves no space for prompts: data.max_seq_len="
-        "{0.data.max_seq_len} is the limit of prompt and completion together. Raise data.max_seq_len",
-    ),
-)
-"""Rules between settings: (condition that breaks the rule, message with problem and remedy). The message is formatted
-with the configuration and its section `training`."""
-
-
 class TrainConfig(BaseConfig):
     """Configuration of `raylm train`, for the CLI, the SDK and jobs.
 
@@ -232,10 +60,10 @@ class TrainConfig(BaseConfig):
     objective: ObjectiveConfig = ObjectiveConfig()
     rollout: RolloutConfig | None = None
     loss: LossConfig = LossConfig()
-    lora: LoraConfig | None = None
-    lisa: LisaConfig | None = None
-    fsdp: FsdpConfig | None = None
-    deepspeed: DeepspeedConfig | None = None
+    lora: OptionalSection[LoraConfig] = LoraConfig()
+    lisa: OptionalSection[LisaConfig] = LisaConfig()
+    fsdp: OptionalSection[FsdpConfig] = FsdpConfig()
+    deepspeed: OptionalSection[DeepspeedConfig] = DeepspeedConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     export: ExportConfig = ExportConfig()
     evaluation: PeriodicEvaluationConfig | None = None
@@ -277,15 +105,215 @@ class TrainConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
-    def check_rules(self) -> Self:
-        for setting, excluded, reason in EXCLUSIONS:
-            if self._has(setting) and self._has(excluded):
-                separator = ", " if reason[0].islower() else ". "
-                raise ValueError(f"{setting} excludes {excluded}{separator}{reason}")
-        for is_broken, message in RULES:
-            if is_broken(self):
-                raise ValueError(message.format(self, self.training))
+    def check_unused_sections(self) -> Self:
+        given = self.model_fields_set
+        method = self.training.method
+        strategy = self.training.strategy
+        if "lora" in given and not self.method.adapter:
+            raise ValueError(f"section lora excludes training.method={method}. Set training.method=lora, or lora=null")
+        if "lisa" in given and method != "lisa":
+            raise ValueError(f"section lisa excludes training.method={method}. Set training.method=lisa, or lisa=null")
+        for name in ("fsdp", "deepspeed"):
+            if name in given and strategy != name:
+                raise ValueError(
+                    f"section {name} excludes training.strategy={strategy}. Set training.strategy={name}, or "
+                    f"{name}=null"
+                )
         return self
+
+    @model_validator(mode="after")
+    def check_run(self) -> Self:
+        if self.run.overwrite and self.training.resume:
+            raise ValueError("run.overwrite excludes training.resume, which needs the old run. Set run.overwrite=false")
+        if "://" in self.run.dir:
+            raise ValueError("run.dir is a URI. Set run.storage_path to the URI, and run.dir to a name")
+        if self.rollout and "://" in (self.run.storage_path or ""):
+            raise ValueError("section rollout needs a folder that all nodes share. Set run.storage_path to one")
+        return self
+
+    @model_validator(mode="after")
+    def check_method(self) -> Self:
+        training = self.training
+        method = training.method
+        if training.freeze and not self.method.freezes:
+            raise ValueError(
+                f"training.freeze excludes training.method={method}, which does not train the base weights. Set "
+                "training.method=full or lisa, or remove training.freeze"
+            )
+        if method == "lisa" and training.ema_decay:
+            raise ValueError("training.ema_decay excludes training.method=lisa. Set training.ema_decay=null")
+        if method == "qlora" and training.compile:
+            raise ValueError("training.compile excludes training.method=qlora. Set training.compile=false")
+        if method == "qlora" and self.rollout:
+            raise ValueError(
+                "training.method=qlora excludes rollout, whose engines generate with the original weights. Set "
+                "training.method=lora"
+            )
+        if method == "trainable_tokens" and self.objective.name == "reward":
+            raise ValueError(
+                "training.method=trainable_tokens excludes objective.name=reward, which trains a score head. Set "
+                "training.method=lora"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def check_expert_adapters(self) -> Self:
+        lora = self.lora
+        if lora.expert_rank and lora.dropout:
+            raise ValueError("lora.expert_rank excludes lora.dropout, a limitation of PEFT. Set lora.dropout=0")
+        if lora.expert_rank and lora.use_dora:
+            raise ValueError("lora.expert_rank excludes lora.use_dora, a limitation of PEFT. Set lora.use_dora=false")
+        if lora.expert_alpha and not (lora.expert_rank or lora.adapter):
+            raise ValueError("lora.expert_alpha has no effect without adapters on experts. Set lora.expert_rank=auto")
+        return self
+
+    @model_validator(mode="after")
+    def check_deepspeed(self) -> Self:
+        if self.strategy != "deepspeed":
+            return self
+        if self.training.method == "qlora":
+            raise ValueError("training.method=qlora excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+        if self.training.ema_decay:
+            raise ValueError("training.ema_decay excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+        if self.training.compile:
+            raise ValueError("training.compile excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+        if self.training.precision == "fp16":
+            raise ValueError(
+                "training.precision=fp16 excludes training.strategy=deepspeed. Set training.precision=bf16 or fp32, "
+                "which also overrides fp16 in a DeepSpeed file"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def check_workers(self) -> Self:
+        if self.training.precision == "fp16" and self.cluster.use_gpu is False:
+            raise ValueError("training.precision=fp16 excludes cluster.use_gpu=false. Set training.precision=fp32")
+        if self.training.strategy == "single" and self.cluster.max_workers > 1:
+            raise ValueError(
+                f"training.strategy=single excludes cluster.num_workers={self.cluster.max_workers}. Set "
+                "training.strategy=auto, or cluster.num_workers=1"
+            )
+        self._check_worker_groups("fsdp.shard_size", self.fsdp.shard_size or 1)
+        self._check_worker_groups("training.sequence_parallel_size", self.training.sequence_parallel_size)
+        return self
+
+    def _check_worker_groups(self, setting: str, size: int) -> None:
+        remedy = f"Set cluster.num_workers to a multiple of {size}"
+        if size > 1 and self.cluster.is_elastic:
+            raise ValueError(f"{setting}={size} needs a fixed number of workers. {remedy}")
+        if self.cluster.max_workers % size:
+            raise ValueError(
+                f"{setting}={size} does not divide cluster.num_workers={self.cluster.max_workers}. {remedy}"
+            )
+
+    @model_validator(mode="after")
+    def check_sequence_parallelism(self) -> Self:
+        if self.training.sequence_parallel_size == 1:
+            return self
+        setting = f"training.sequence_parallel_size={self.training.sequence_parallel_size}"
+        if self.objective.name != "sft":
+            raise ValueError(f"{setting} needs objective.name=sft. Set training.sequence_parallel_size=1")
+        if self.model.attention != "segments":
+            raise ValueError(f"{setting} needs model.attention=segments. Add that setting")
+        if self.training.compile:
+            raise ValueError(f"{setting} excludes training.compile. Set training.compile=false")
+        if self.loss.neftune_alpha:
+            raise ValueError(f"{setting} excludes loss.neftune_alpha. Set loss.neftune_alpha=0")
+        if self.loss.router_aux_loss_coef:
+            raise ValueError(f"loss.router_aux_loss_coef excludes {setting}. Set loss.router_aux_loss_coef=0")
+        return self
+
+    @model_validator(mode="after")
+    def check_rope(self) -> Self:
+        rope = self.model.rope
+        if rope and rope.type == "dynamic" and (self.data.packing or self.training.micro_batch_size > 1):
+            raise ValueError(
+                "model.rope.type=dynamic excludes data.packing and larger micro-batches: its frequencies depend on a "
+                "batch's longest sequence. Set data.packing=false and training.micro_batch_size=1, or use yarn"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def check_evaluation(self) -> Self:
+        training = self.training
+        if (training.evaluates_at_intervals or training.eval_on_start) and not self.data.has_evaluation:
+            raise ValueError(
+                "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval. Set data.eval or "
+                "data.eval_ratio, or remove them"
+            )
+        if self.exports_best and not (training.evaluates_at_intervals and self.checkpoint.keep_best):
+            raise ValueError(
+                "export.which=best, the default with early stopping, needs evaluations during the run and "
+                "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def check_objective(self) -> Self:
+        objective = self.objective
+        name = objective.name
+        if objective.function and self.loss.label_smoothing:
+            raise ValueError("objective.function excludes loss.label_smoothing. Set loss.label_smoothing=0")
+        if objective.function and self.optimizer.name == "sophia":
+            raise ValueError("objective.function excludes optimizer.name=sophia. Set optimizer.name=adamw")
+        if objective.spec.row_kind != SUPERVISED and (self.loss != LossConfig() or self.data.loss_on == "all"):
+            raise ValueError(f"section loss and data.loss_on=all are for objective.name=sft, not {name}. Remove them")
+        if objective.spec.row_kind in (PAIRS, LABELED) and self.data.truncation == "keep_end":
+            raise ValueError(
+                f"data.truncation=keep_end excludes objective.name={name}: both sides need the same prompt. Set "
+                "data.truncation=drop or keep_start"
+            )
+        if objective.is_online and not self.rollout:
+            raise ValueError(f"objective.name={name} needs rewards. Set rollout.rewards=file.py:function")
+        if objective.distills and not objective.teacher:
+            raise ValueError(
+                f"objective.name={name} needs the model to learn from. Set objective.teacher to a larger model of the "
+                "same family"
+            )
+        if objective.teacher and objective.policy_gradient and objective.policy_gradient.kl_weight == 0:
+            raise ValueError(
+                "objective.teacher is the model of the KL term, which objective.kl_weight=0 disables. Set "
+                "objective.kl_weight, or objective.name=online_distill"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def check_rollout(self) -> Self:
+        rollout = self.rollout
+        if rollout is None:
+            return self
+        name = self.objective.name
+        needs_rewards = name != "online_distill" or self.data.has_evaluation
+        if needs_rewards and not (rollout.rewards or rollout.is_multi_turn):
+            raise ValueError("section rollout needs rewards to train or evaluate. Set rollout.rewards=file.py:function")
+        if rollout.agent and rollout.environment:
+            raise ValueError("rollout.agent and rollout.environment exclude each other. Remove one")
+        if rollout.is_multi_turn:
+            self._check_timeout("rollout.timeout_s", rollout.timeout_s)
+        if rollout.rewards:
+            self._check_timeout("rollout.reward_timeout_s", rollout.reward_timeout_s)
+        if rollout.num_generations == 1 and self.objective.is_online and not self.objective.distills:
+            raise ValueError(
+                f"objective.name={name} compares the rollouts of a prompt. Set rollout.num_generations=2 or more"
+            )
+        if not self.objective.is_online and not self.data.eval:
+            raise ValueError(
+                f"with objective.name={name}, section rollout measures the reward of completions for data.eval. Set "
+                "data.eval, or objective.name=grpo to train on rollouts"
+            )
+        if rollout.max_tokens >= self.data.max_seq_len:
+            raise ValueError(
+                f"rollout.max_tokens={rollout.max_tokens} leaves no space for prompts: data.max_seq_len="
+                f"{self.data.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
+            )
+        return self
+
+    def _check_timeout(self, setting: str, timeout_s: float) -> None:
+        if timeout_s >= self.cluster.stuck_timeout_s:
+            raise ValueError(
+                f"{setting}={timeout_s:g} is not below cluster.stuck_timeout_s={self.cluster.stuck_timeout_s:g}, so "
+                f"one slow rollout would restart the workers. Raise cluster.stuck_timeout_s, or lower {setting}"
+            )
 
     def flatten_changed_settings(self) -> dict[str, Any]:
         """Returns the settings that differ from their defaults, as `flatten_settings` does. The learning rate is
@@ -295,14 +323,6 @@ class TrainConfig(BaseConfig):
         if self.optimizer.learning_rate == self.default_learning_rate:
             del settings["optimizer.learning_rate"]
         return settings
-
-    def _has(self, setting: str) -> bool:
-        """Returns whether `key=value` applies, or without a value whether the setting is used."""
-        key, _, value = setting.partition("=")
-        if getattr(self, key.partition(".")[0]) is None:  # a section that is not set
-            return False
-        actual = self.strategy if key == "training.strategy" else attrgetter(key)(self)
-        return str(actual).lower() == value if value else bool(actual)
 
     @property
     def method(self) -> MethodSpec:
@@ -318,26 +338,6 @@ class TrainConfig(BaseConfig):
     def default_learning_rate(self) -> float:
         """Default of `optimizer.learning_rate` for the method and the objective."""
         return get_default_learning_rate(self.training.method, self.objective.name)
-
-    @property
-    def lora_or_default(self) -> LoraConfig:
-        """LoRA settings, with defaults if the section is not set."""
-        return self.lora or LoraConfig()
-
-    @property
-    def lisa_or_default(self) -> LisaConfig:
-        """LISA settings, with defaults if the section is not set."""
-        return self.lisa or LisaConfig()
-
-    @property
-    def fsdp_or_default(self) -> FsdpConfig:
-        """FSDP settings, with defaults if the section is not set."""
-        return self.fsdp or FsdpConfig()
-
-    @property
-    def deepspeed_or_default(self) -> DeepspeedConfig:
-        """DeepSpeed settings, with defaults if the section is not set."""
-        return self.deepspeed or DeepspeedConfig()
 
     @property
     def packed_length(self) -> int:
@@ -375,7 +375,7 @@ class TrainConfig(BaseConfig):
     @property
     def shards_weights(self) -> bool:
         """Whether each rank holds only a shard of the weights: with FSDP and ZeRO stage 3."""
-        return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed_or_default.stage == 3)
+        return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed.stage == 3)
 
     def parks_blocks(self, precision: str) -> bool:
         """Returns whether LISA keeps frozen blocks in the data type of a step (training/strategies/parking.py).
@@ -383,14 +383,14 @@ class TrainConfig(BaseConfig):
         DeepSpeed's flat buffers cannot change their data type. With `fsdp.cpu_offload`, the blocks are in host memory
         anyway.
         """
-        is_offloaded = self.strategy == "fsdp" and self.fsdp_or_default.cpu_offload
+        is_offloaded = self.strategy == "fsdp" and self.fsdp.cpu_offload
         can_park = self.strategy != "deepspeed" and not is_offloaded
         return self.training.method == "lisa" and can_park and precision != "fp32"
 
     @property
     def strategy(self) -> str:
         """Strategy with `auto` resolved. DeepSpeed stage 0 shards nothing, so it runs as `ddp`."""
-        if self.training.strategy == "deepspeed" and self.deepspeed_or_default.stage == 0:
+        if self.training.strategy == "deepspeed" and self.deepspeed.stage == 0:
             return "ddp"
         if self.training.strategy != "auto":
             return self.training.strategy

@@ -33,7 +33,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
     Modifies `model`. Raises ModelError.
     """
     if config.method.adapter:
-        lora = config.lora_or_default
+        lora = config.lora
         if lora.adapter:
             from raylm.models.lora.load import continue_adapter
 

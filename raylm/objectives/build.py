@@ -72,7 +72,7 @@ def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.dev
     if precision != "fp32":
         leave_input_casts_to_autocast(model)
     if config.method.quantized:
-        is_new_adapter = config.lora_or_default.adapter is None
+        is_new_adapter = config.lora.adapter is None
         replace_with_nf4_linears(model, device, compute_dtype=DTYPES[precision], new_norms=is_new_adapter)
         replace_with_nf4_experts(get_decoder_blocks(model), make_policy_use(config).kept_rows)
     module = LossModule(

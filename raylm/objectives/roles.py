@@ -124,7 +124,7 @@ def _make_row_selector(config: TrainConfig) -> Callable[[torch.Size], slice]:
             num_elements = math.ceil(shape.numel() / world_size)
             row_size = shape[1:].numel()
             return slice(rank * num_elements // row_size, math.ceil((rank + 1) * num_elements / row_size))
-        num_shards = config.fsdp_or_default.shard_size or world_size
+        num_shards = config.fsdp.shard_size or world_size
         num_rows = math.ceil(shape[0] / num_shards)
         return slice(rank % num_shards * num_rows, (rank % num_shards + 1) * num_rows)
 

@@ -1,6 +1,7 @@
 """Checks whether an optimizer supports the other settings of a run."""
 
 import logging
+from typing import NoReturn
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -16,46 +17,31 @@ def check_optimizer_use(config: TrainConfig) -> None:
     schedule = config.schedule.name
     spec = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
-    usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
-    exclusions = (
-        (
-            not supports_strategy(name, config.strategy),
-            f"training.strategy={config.strategy}, under which its averaged weights are not available",
-            f"Set training.strategy=single or ddp or fsdp, or another optimizer: {usable}.",
-        ),
-        (
-            spec.from_full_weight and config.fsdp_or_default.shard_size is not None,
-            "fsdp.shard_size: its updates need full matrices, which are spread over all ranks",
-            "Use adamw, or drop the setting.",
-        ),
-        (spec.averages and is_lisa, "training.method=lisa, which frees the averages of frozen blocks", "Use adamw."),
-        (
-            spec.averages and config.training.ema_decay is not None,
-            "training.ema_decay: it averages weights itself",
-            "Remove training.ema_decay.",
-        ),
-        (
-            spec.averages and schedule != "constant",
-            f"schedule.name={schedule}: averaging replaces the decay of the learning rate",
-            "Set schedule.name=constant. You can use schedule.warmup_ratio.",
-        ),
-        (
-            spec.estimates_curvature and config.objective.name != "sft",
-            f"objective.name={config.objective.name}: its curvature is estimated for the next-token loss",
-            "Use adamw.",
-        ),
-        (
-            spec.paged and is_lisa,
-            "training.method=lisa: bitsandbytes never frees the pages of frozen blocks",
-            f"Set optimizer.name={name.removeprefix('paged_')}.",
-        ),
-    )
-    for applies, problem, remedy in exclusions:
-        if applies:
-            raise ConfigError("optimizer.name", f"{name} excludes {problem}.", remedy)
+
+    def refuse(setting: str, remedy: str = "Set optimizer.name=adamw.") -> NoReturn:
+        raise ConfigError("optimizer.name", f"{name} excludes {setting}.", remedy)
+
+    if not supports_strategy(name, config.strategy):
+        usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
+        remedy = f"Set training.strategy=single or ddp or fsdp, or another optimizer: {usable}."
+        refuse(f"training.strategy={config.strategy}, under which its averaged weights are not available", remedy)
+    if spec.from_full_weight and config.fsdp.shard_size:
+        refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")
+    if spec.averages and is_lisa:
+        refuse("training.method=lisa, which frees the averages of frozen blocks")
+    if spec.averages and config.training.ema_decay:
+        refuse("training.ema_decay: it averages weights itself", "Remove training.ema_decay.")
+    if spec.averages and schedule != "constant":
+        remedy = "Set schedule.name=constant. You can use schedule.warmup_ratio."
+        refuse(f"schedule.name={schedule}: averaging replaces the learning rate decay", remedy)
+    if spec.estimates_curvature and config.objective.name != "sft":
+        refuse(f"objective.name={config.objective.name}: its curvature is estimated for the next-token loss")
+    if spec.paged and is_lisa:
+        remedy = f"Set optimizer.name={name.removeprefix('paged_')}."
+        refuse("training.method=lisa: bitsandbytes never frees the pages of frozen blocks", remedy)
     if spec.estimates_curvature and is_lisa:
         hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
-        interval = config.lisa_or_default.interval_steps
+        interval = config.lisa.interval_steps
         if interval % hessian_interval:
             problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={hessian_interval}"
             raise ConfigError("lisa.interval_steps", f"{problem}: blocks would start without an estimate.")

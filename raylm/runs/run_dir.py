@@ -294,7 +294,7 @@ def _check_inputs(config: TrainConfig, run_dir: Path) -> None:
     sources = [*config.data.train, *config.data.eval]
     inputs: list[str | None] = [config.model.path, config.data.template]
     inputs += [source.path for source in sources]
-    inputs.append(config.lora_or_default.adapter)
+    inputs.append(config.lora.adapter)
     if config.rollout:
         inputs.append(config.rollout.replay)
     for name in filter(None, inputs):

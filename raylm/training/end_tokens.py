@@ -179,7 +179,7 @@ def _select_frozen_tokens(config: TrainConfig, model_config: "PretrainedConfig",
 def _describe_remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None) -> str:
     remedy = "Train the output layer: set training.method=full, and do not list the layer in training.freeze."
     if config.method.adapter:
-        lora = config.lora_or_default
+        lora = config.lora
         indices = ",".join(map(str, sorted({*token_ids, *lora.trainable_token_indices})))
         verb = "Merge lora.adapter into the model, then set" if lora.adapter else "Set"
         remedy = f"{verb} 'lora.trainable_token_indices=[{indices}]', and serve the exported model, not the adapter."

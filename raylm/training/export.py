@@ -318,7 +318,7 @@ def _measure_trained_model(
             else:
                 hooks = (replace_weights(base, read_weight), record_peaks(base, peaks), track_blocks(base, advance))
                 trained = compute_probe_log_probs(base, prompts, *hooks)
-            initial_adapter = config.lora_or_default.adapter if config.method.adapter else None
+            initial_adapter = config.lora.adapter if config.method.adapter else None
             start = []
             if initial_adapter:
                 start = compute_probe_log_probs(attach_adapter(base, Path(initial_adapter).expanduser()), prompts)

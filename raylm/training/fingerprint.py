@@ -99,15 +99,15 @@ def compute_settings_fingerprint(config: TrainConfig) -> dict[str, Any]:
         "objective": objective if config.objective.name != "sft" else {"name": "sft"},
         "objective.function": config.objective.function,
         "objective.teacher": teacher,
-        "lisa": config.lisa_or_default.model_dump(mode="json") if config.training.method == "lisa" else None,
-        "lora": config.lora_or_default.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
+        "lisa": config.lisa.model_dump(mode="json") if config.training.method == "lisa" else None,
+        "lora": config.lora.model_dump(mode="json", exclude={"adapter"}) if config.method.adapter else None,
     }
     return dict(make_job_paths_relative(fingerprint))
 
 
 def fingerprint_reference_adapter(config: TrainConfig) -> str | None:
     """Returns a digest of `lora.adapter` if it is part of the reference model, else None."""
-    adapter = config.lora_or_default.adapter if config.method.adapter else None
+    adapter = config.lora.adapter if config.method.adapter else None
     if not adapter or not config.objective.spec.needs_reference:
         return None
     return fingerprint_content(File(f"{adapter}/adapter_model.safetensors"))[:16]

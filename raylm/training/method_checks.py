@@ -38,7 +38,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if quantization_config := getattr(model_config, "quantization_config", None):
         _check_quantized_base(config, quantization_config)
     if training.method == "lisa":
-        check_lisa(config.lisa_or_default, model_config)
+        check_lisa(config.lisa, model_config)
     if training.method == "trainable_tokens":
         check_new_tokens(model_config, config.model.path)
     has_patterns = training.freeze or config.optimizer.learning_rates
@@ -46,12 +46,12 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         return
     model = build_meta_model(config.model, model_config, scores=scores)
     if method.adapter:
-        check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
+        check_lora(model, config.lora, vision_tower=training.vision_tower)
         if method.quantized:
             check_quantizable(model)
             report_unquantized_weights(model)
     adapts_mixture = method.adapter and bool(find_experts(model))
-    if has_patterns or adapts_mixture or config.lora_or_default.adapter:
+    if has_patterns or adapts_mixture or config.lora.adapter:
         model = prepare_model(model, config)
     if adapts_mixture:
         _check_expert_adapters(config, model, is_quantized=bool(quantization_config))

@@ -153,10 +153,9 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
         names = tuple(map(_make_yaml_absolute, tasks.tasks))
         changes["evaluation"] = {"tasks": names, "task_data": _make_absolute(tasks.task_data)}
     sections = {name: getattr(config, name).model_copy(update=update) for name, update in changes.items()}
-    lora = config.lora
-    if lora and lora.adapter:
-        lora = adopt_adapter_settings(lora)
-    return config.model_copy(update={**sections, "lora": lora})
+    if config.lora.adapter:
+        sections["lora"] = adopt_adapter_settings(config.lora)
+    return config.model_copy(update=sections)
 
 
 def _make_absolute(path: str | None) -> str | None:

@@ -235,7 +235,7 @@ def test_a_new_file_applies_to_a_stored_run(first: dict[str, Any], stage: int, t
     stored.write_text(dump_yaml(load_config(TrainConfig, BASE, first)))
     content = {"zero_optimization": {"stage": 2, "offload_optimizer": CPU}, "bf16": {"enabled": True}}
     config = load_config(TrainConfig, stored, {"deepspeed.config": content})
-    zero = config.deepspeed_or_default
+    zero = config.deepspeed
     assert (config.strategy, config.training.precision) == ("deepspeed", "bf16")
     assert (zero.stage, zero.offload_optimizer) == (stage, True)
 

@@ -165,7 +165,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ("lora.rank=4", "section lora excludes training.method=full"),
         (
             "training.eval_interval_steps=2",
-            "training.evals_per_epoch, eval_interval_steps and eval_on_start need data.eval",
+            "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval",
         ),
         ("optimizer.learning_rate=.nan", "optimizer.learning_rate=nan is not valid"),
         ("model.path.x=1", "override model.path.x: path is a value, not a section."),
@@ -182,12 +182,38 @@ def test_faults_name_the_key_and_the_remedy(override: str, message: str) -> None
     ("overrides", "message"),
     [
         (["training.strategy=single", "cluster.num_workers=2"], "excludes"),
+        (["training.sequence_parallel_size=2", "cluster.num_workers=[2, 4]"], "needs a fixed number of workers"),
+        (["training.strategy=fsdp", "fsdp.shard_size=2", "cluster.num_workers=[2, 4]"], "needs a fixed number"),
+        (["training.strategy=fsdp", "fsdp.shard_size=2", "cluster.num_workers=3"], "does not divide"),
         (["run.overwrite=true", "training.resume=auto"], r"excludes training\.resume, .* Set run\.overwrite=false"),
     ],
 )
 def test_options_that_exclude_each_other(overrides: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load_config(TrainConfig, BASE, overrides)
+
+
+@pytest.mark.parametrize(
+    ("section", "defaults", "selection"),
+    [
+        ("lora", {}, "training.method=lora"),
+        ("lisa", {"num_active_layers": 2, "interval_steps": 20}, "training.method=lisa"),
+        ("fsdp", {"cpu_offload": False}, "training.strategy=fsdp"),
+        ("deepspeed", {"stage": 3}, "training.strategy=deepspeed"),
+        ("metrics.wandb", {"mode": "online"}, "metrics.report_to=[wandb]"),
+    ],
+)
+def test_an_unused_section_is_refused_even_with_default_values(
+    section: str, defaults: dict[str, object], selection: str, tmp_path: Path
+) -> None:
+    settings = {**BASE, section: defaults}
+    with pytest.raises(ConfigError, match=f"section {section} "):
+        load_config(TrainConfig, settings)
+    stored = tmp_path / "config.yaml"
+    for remedy in (selection, f"{section}=null"):
+        config = load_config(TrainConfig, settings, [remedy])
+        stored.write_text(dump_yaml(config))
+        assert load_config(TrainConfig, stored) == config == load_config(TrainConfig, BASE, [remedy])
 
 
 def test_several_errors_have_a_line_each() -> None:

@@ -220,7 +220,7 @@ def test_paths_work_where_settings_are_read_before_their_validation(tmp_path: Pa
     file.write_text('{"zero_optimization": {"stage": 1}}')
     rows = [{"path": Path("a.jsonl"), "weight": 2}, Path("b.jsonl")]
     config = load_with_objects(TrainConfig, TRAIN, {"deepspeed.config": file, "data.train": rows}).config
-    assert config.deepspeed_or_default.stage == 1
+    assert config.deepspeed.stage == 1
     assert config.data.train == DataConfig(train=rows).train
     with pytest.raises(ConfigError, match=r"unknown key data\.train\.0\.colour"):
         load_with_objects(TrainConfig, TRAIN, {"data.train": [{"path": Path("a.jsonl"), "colour": 2}]})

@@ -73,8 +73,8 @@ def test_each_method_and_strategy_has_one() -> None:
     configs = [load_config(TrainConfig, path) for path in EXAMPLES]
     assert {config.training.method for config in configs} >= {"full", "lora", "qlora", "lisa", "trainable_tokens"}
     assert {config.strategy for config in configs} >= {"single", "ddp", "fsdp", "deepspeed"}
-    assert {config.deepspeed_or_default.stage for config in configs if config.strategy == "deepspeed"} == {2, 3}
-    assert any(config.deepspeed_or_default.offload_param for config in configs)
+    assert {config.deepspeed.stage for config in configs if config.strategy == "deepspeed"} == {2, 3}
+    assert any(config.deepspeed.offload_param for config in configs)
     assert len({config.run.dir for config in configs}) == len(configs)
 
 

@@ -80,7 +80,7 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     weights = sum(size * quantized_bytes.get(key, 2) for key, size in sizes.items())
     reserved = _count_state_bytes(model, server)
     if serve.adapter and "lora_target_modules" not in server.engine:
-        reserved += _count_expert_adapter_bytes(model, config.lora_or_default.rank)
+        reserved += _count_expert_adapter_bytes(model, config.lora.rank)
     gpu, *_ = _read_comment(name)
     assert f"Serve the result on a {gpu} GB GPU ({weights / GIB:.1f} GiB of weights)" in text
     assert (weights + reserved) / GIB + ENGINE_GIB <= VLLM_SHARE * GPU_GIB[int(gpu)]

@@ -151,7 +151,7 @@ def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str)
     """Returns the devices and data types of the first block's matrices and of the exact values: after loading, while
     it is trained, and when it is frozen again."""
     from raylm.optim.build import build_optimizer
-    from raylm.training.strategies.registry import build_strategy
+    from raylm.training.strategies.build import build_strategy
     from tests.gpu.pretended import GPU, pretended_gpu
     from tests.training.support import load_module, make_config
 

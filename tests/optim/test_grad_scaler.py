@@ -17,7 +17,8 @@ from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.training.step import train_step
-from raylm.training.strategies.registry import get_strategy_class
+from raylm.training.strategies.ddp import DdpStrategy
+from raylm.training.strategies.fsdp import FsdpStrategy
 from raylm.training.strategies.single import SingleStrategy
 from raylm.utils.device import resolve_precision
 from tests.ranks import Ranks
@@ -111,9 +112,9 @@ def test_ranks_agree_on_the_steps_they_pass_over(pool: Ranks, tiny_model_dir: Pa
 
 
 def _rank(rank: int, world_size: int, folder: str, name: str, more: int) -> list[tuple[float, int]]:
-    configs = [FsdpConfig()] if name == "fsdp" else []
+    module = _module(Path(folder))
     build = lambda named: build_optimizer(named, OPTIMIZER)  # noqa: E731
-    strategy = get_strategy_class(name)(_module(Path(folder)), build, CPU, *configs)
+    strategy = FsdpStrategy(module, build, CPU, FsdpConfig()) if name == "fsdp" else DdpStrategy(module, build, CPU)
     scaler = LossScaler(initial=INITIAL / more, growth_interval=INTERVAL)
     return [(scale * more, overflows) for scale, overflows in _run(strategy, scaler, range(STEPS))]
 

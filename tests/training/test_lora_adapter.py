@@ -90,7 +90,7 @@ def test_qlora_continues_from_the_adapter_of_a_run(tiny_model_dir: Path, tmp_pat
 def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp_path: Path) -> None:
     config = make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", "lora.rank=4"))
     check_before_start(resolve(config))
-    lora = config.lora_or_default
+    lora = config.lora
     assert (lora.rank, lora.alpha, lora.dropout, lora.target_modules) == (4, 12, 0.1, ("q_proj", "up_proj"))
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     assert (

@@ -97,16 +97,16 @@ def compare_runs(runs: Sequence[Path]) -> dict[str, list[Any]]:
 
 
 def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
-    """Adds the defaults of the sections that a run uses but has not set, because `lora: null` means rank 16 too."""
+    """Adds the defaults of the sections that a run uses but has not set, which config.yaml leaves out."""
     try:
         config = load_config(TrainConfig, settings)
     except ConfigError:  # it was edited, or has settings of a newer version of raylm
         return settings
     sections = {
-        "lora": (config.method.adapter, config.lora_or_default),
-        "lisa": (config.training.method == "lisa", config.lisa_or_default),
-        "fsdp": (config.strategy == "fsdp", config.fsdp_or_default),
-        "deepspeed": (config.strategy == "deepspeed", config.deepspeed_or_default),
+        "lora": (config.method.adapter, config.lora),
+        "lisa": (config.training.method == "lisa", config.lisa),
+        "fsdp": (config.strategy == "fsdp", config.fsdp),
+        "deepspeed": (config.strategy == "deepspeed", config.deepspeed),
     }
     used = {name: section.model_dump(mode="json") for name, (is_used, section) in sections.items() if is_used}
     return settings | {name: defaults for name, defaults in used.items() if settings.get(name) is None}

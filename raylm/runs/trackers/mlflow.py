@@ -25,7 +25,7 @@ _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
 def resolve_tracking_uri(config: MetricsConfig) -> str | None:
     """Returns the URI of the MLflow server. None: a database in the run directory."""
-    return config.mlflow_or_default.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
+    return config.mlflow.tracking_uri or os.environ.get("MLFLOW_TRACKING_URI") or None
 
 
 class MlflowTracker:

@@ -71,7 +71,7 @@ def check_trackers(config: MetricsConfig) -> None:
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError("metrics.report_to", f"{name} is not installed.", suggest_extra("tracking"))
-    if "wandb" in config.report_to and config.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
+    if "wandb" in config.report_to and config.wandb.mode == "online" and not os.environ.get("WANDB_API_KEY"):
         import wandb
 
         if not wandb.api.api_key:
@@ -133,8 +133,8 @@ class Uploader(threading.Thread):
         self._file = run_dir / FOLDER / f"{tracker_name}.json"
         metrics_config = config.metrics
         servers = {
-            "wandb": metrics_config.wandb_or_default.entity,
-            "mlflow": metrics_config.mlflow_or_default.tracking_uri,
+            "wandb": metrics_config.wandb.entity,
+            "mlflow": metrics_config.mlflow.tracking_uri,
         }
         destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
         self._state: dict[str, Any] = {"place": destination, "run_id": None, "sent": {}}

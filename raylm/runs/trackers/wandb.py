@@ -28,14 +28,14 @@ class WandbTracker:
         self.run_id = run_id or uuid.uuid4().hex[:8]
         self._run = wandb.init(
             project=metrics_config.project,
-            entity=metrics_config.wandb_or_default.entity,
+            entity=metrics_config.wandb.entity,
             id=self.run_id,
             name=metrics_config.run_name or run_dir.name,
             group=metrics_config.group,
             tags=metrics_config.tags,
             config=make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))),
             dir=str(run_dir),
-            mode=metrics_config.wandb_or_default.mode,
+            mode=metrics_config.wandb.mode,
             resume="allow",
             reinit="create_new",
             settings=wandb.Settings(

@@ -81,7 +81,7 @@ class GradientCheck(Callback):
         run.show("checking the gradients")
         started = time.perf_counter()
         if self._lisa:
-            run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa_or_default.interval_steps))
+            run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
         difference = _GradientProbe(run).compare(_get_path(run))
         advice = "If the loss looks wrong, compare some steps with model.attention=eager"
         if difference is None:

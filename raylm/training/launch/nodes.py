@@ -164,7 +164,7 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
             sources += paths
     rewards = [source.path for source in config.rollout.rewards] if config.rollout else []
     recorded_rollouts = config.rollout.replay if config.rollout else None
-    models = [config.model.path, config.lora_or_default.adapter, config.objective.teacher, *rewards]
+    models = [config.model.path, config.lora.adapter, config.objective.teacher, *rewards]
     code = map(str, list_code_files(config))
     template = config.data.template if os.path.isfile(config.data.template) else None  # for the export
     names = [*models, config.training.resume, recorded_rollouts, *sources, *code, template]

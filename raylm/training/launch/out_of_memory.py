@@ -52,8 +52,8 @@ def _describe_settings(settings: list[str]) -> str:
 def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
     """Returns settings that would reduce the memory of a phase before the export."""
     training = config.training
-    fsdp = config.fsdp_or_default
-    zero = config.deepspeed_or_default
+    fsdp = config.fsdp
+    zero = config.deepspeed
     is_computing = phase in ("training", "evaluating")
     is_training = phase == "training"
     offloads = training.gradient_checkpointing == "offload"

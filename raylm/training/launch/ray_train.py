@@ -285,7 +285,7 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
     host memory."""
     if not resources.use_gpu:
         return "gloo"
-    return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp_or_default.cpu_offload else "nccl"
+    return "cpu:gloo,cuda:nccl" if config.strategy == "fsdp" and config.fsdp.cpu_offload else "nccl"
 
 
 def _run_train_worker(settings: dict[str, Any]) -> WorkerResult:

@@ -101,9 +101,9 @@ def format_strategy(config: TrainConfig) -> str:
     """Returns the strategy and its settings in the form of the command line, without defaults."""
     settings: dict[str, Any] = {}
     if config.strategy == "fsdp":
-        settings = config.fsdp_or_default.model_dump(exclude_defaults=True)
+        settings = config.fsdp.model_dump(exclude_defaults=True)
     elif config.strategy == "deepspeed":
-        zero = config.deepspeed_or_default
+        zero = config.deepspeed
         settings = {"stage": zero.stage, **zero.model_dump(exclude_defaults=True, exclude={"config"})}
     return " ".join((config.strategy, *(f"{key}={str(value).lower()}" for key, value in settings.items())))
 
@@ -169,8 +169,8 @@ def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, An
     return config.model_copy(
         update={
             "training": config.training.model_copy(update={"strategy": strategy}),
-            "fsdp": FsdpConfig(**settings) if strategy == "fsdp" else None,
-            "deepspeed": DeepspeedConfig(**settings) if strategy == "deepspeed" else None,
+            "fsdp": FsdpConfig(**settings) if strategy == "fsdp" else FsdpConfig(),
+            "deepspeed": DeepspeedConfig(**settings) if strategy == "deepspeed" else DeepspeedConfig(),
         }
     )
 
@@ -189,7 +189,7 @@ def _estimate_memory(
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)
     ranks = 1 if config.strategy == "single" else config.cluster.max_workers
-    shards = config.fsdp_or_default.shard_size or ranks
+    shards = config.fsdp.shard_size or ranks
     shards_weights = config.shards_weights
     shards_state = is_fsdp or stage > 0
     named_parameters = [(name, parameter) for name, parameter in module.named_parameters() if parameter.requires_grad]
@@ -215,7 +215,7 @@ def _estimate_memory(
         optimizer, exchanged = estimate_sharded_optimizer_bytes(named_parameters, config, ranks)
     else:
         optimizer = estimate_state_bytes(config.optimizer, shapes, names=names)
-    has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed_or_default.offload_optimizer)
+    has_master_copy = stage in (1, 2) or (stage == 3 and config.deepspeed.offload_optimizer)
     optimizer += gradients * (has_master_copy + (config.training.ema_decay is not None))
     zero_gradients = 0
     if stage == 3 and has_master_copy:  # the copy has gradients of its own
@@ -334,7 +334,7 @@ def _estimate_buffers(
     sizes = [_count_bytes(block.parameters(), gathered_bytes) for block in blocks]
     in_use = _count_bytes(outside) + 2 * max(sizes)  # the current block and the next one
     if config.strategy == "fsdp":
-        kept = 0 if config.fsdp_or_default.reshard_after_forward else sum(sizes)
+        kept = 0 if config.fsdp.reshard_after_forward else sum(sizes)
         embedding, head = get_untied_embeddings(module.model)
         if embedding and head:  # only the output layer stays gathered, in the data type of the blocks
             outside = [p for p in outside if p is not embedding.weight and p is not head.weight]
@@ -357,7 +357,7 @@ def _estimate_buffers(
 def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_group_size: int) -> int:
     """Returns the largest copy of gradients that ZeRO-3 makes on the device: one shard in fp64 for the norm, or one
     sub-group for the update. A sub-group ends with the first shard with which it has `sub_group_size` elements."""
-    if config.deepspeed_or_default.offload_optimizer:
+    if config.deepspeed.offload_optimizer:
         return 0
     trainable = [parameter for _, parameter in module.named_trainable_parameters()]
     sizes = [size for (size,) in _compute_shard_shapes(trainable, config.cluster.max_workers, by_rows=False)]
@@ -383,14 +383,14 @@ def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:
 
 
 def _get_zero_stage(config: TrainConfig) -> int:
-    return config.deepspeed_or_default.stage if config.strategy == "deepspeed" else 0
+    return config.deepspeed.stage if config.strategy == "deepspeed" else 0
 
 
 def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
     """Returns whether weights are in host memory, and whether gradients and optimizer state are."""
     if config.strategy == "deepspeed":
-        return config.deepspeed_or_default.offload_param, config.deepspeed_or_default.offload_optimizer
-    return (config.fsdp_or_default.cpu_offload,) * 2
+        return config.deepspeed.offload_param, config.deepspeed.offload_optimizer
+    return (config.fsdp.cpu_offload,) * 2
 
 
 def _count_nf4_savings(blocks: Iterable[nn.Module]) -> int:

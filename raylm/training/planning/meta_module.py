@@ -32,6 +32,6 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     convert_weights(module.model, precision)
     trainable = sum(parameter.numel() for _, parameter in module.named_trainable_parameters())
     if config.training.method == "lisa":
-        freeze_inactive_blocks(module, config.lisa_or_default.num_active_layers)
+        freeze_inactive_blocks(module, config.lisa.num_active_layers)
         convert_parked_matrices(module, config, precision)
     return module, trainable

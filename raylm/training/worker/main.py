@@ -36,7 +36,7 @@ from raylm.training.callbacks.row_log import RowLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import WorkerData, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.registry import build_strategy
+from raylm.training.strategies.build import build_strategy
 from raylm.training.worker.batches import group_into_steps, receive_steps
 from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.loop import run_loop
@@ -75,7 +75,7 @@ def build_callbacks(run: Run, data: WorkerData, is_node_preempted: Callable[[], 
     if training.method == "lisa":
         from raylm.training.callbacks.lisa import Lisa
 
-        lisa = Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
         yield lisa
     if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
         from raylm.training.callbacks.gradient_check import GradientCheck

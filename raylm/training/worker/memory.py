@@ -55,7 +55,7 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
     limit_bytes = find_host_limit(ranks)
     num_shards = 1
     if config.shards_weights:  # a rank copies only its own experts
-        num_shards = config.fsdp_or_default.shard_size or world_size
+        num_shards = config.fsdp.shard_size or world_size
     if num_bytes / num_shards <= _HOST_SHARE_OF_EXPERTS * limit_bytes:
         return None
     if rank == 0:

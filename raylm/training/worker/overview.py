@@ -44,9 +44,9 @@ def _name_device(device: torch.device) -> str:
 def _describe_method(config: TrainConfig) -> str:
     method = config.training.method
     if config.method.adapter:
-        return f"{method} (rank {config.lora_or_default.rank})"
+        return f"{method} (rank {config.lora.rank})"
     if method == "lisa":
-        lisa = config.lisa_or_default
+        lisa = config.lisa
         layers = format_count(lisa.num_active_layers, "active layer")
         return f"lisa ({layers} for {format_count(lisa.interval_steps, 'step')} each)"
     return method
@@ -54,7 +54,7 @@ def _describe_method(config: TrainConfig) -> str:
 
 def _describe_strategy(config: TrainConfig) -> str:
     if config.strategy == "deepspeed":
-        return f"deepspeed (ZeRO-{config.deepspeed_or_default.stage})"
+        return f"deepspeed (ZeRO-{config.deepspeed.stage})"
     return config.strategy
 
 

@@ -201,7 +201,7 @@ def test_settings_as_a_list(tmp_path: Path) -> None:
         "optimizer.learning_rates": {"head": 0.1},
     }
     flat = flatten_settings(config)
-    assert (flat["lora.rank"], flat["lisa"], flat["optimizer.learning_rates"]) == (16, None, {"head": 0.1})
+    assert (flat["lora.rank"], flat["rollout"], flat["optimizer.learning_rates"]) == (16, None, {"head": 0.1})
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from raylm.config.deepspeed import build_deepspeed_config
 from raylm.config.shared import ModelConfig
-from raylm.config.trainer import FsdpConfig, LisaConfig, OptimizerConfig
+from raylm.config.trainer import LisaConfig, OptimizerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ConfigError
 from raylm.models.load import load_model, load_model_config
@@ -19,7 +18,7 @@ from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.callbacks.lisa import Lisa, check_lisa
 from raylm.training.step import train_step
-from raylm.training.strategies.registry import get_strategy_class
+from raylm.training.strategies.build import build_strategy
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process, whole_state
@@ -62,17 +61,6 @@ def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> Non
         check_lisa(LisaConfig(num_active_layers=6), config)
 
 
-def _strategy_configs(folder: str, strategy: str, world_size: int) -> list[Any]:
-    if strategy == "deepspeed":
-        settings = [
-            f"training.strategy={strategy}",
-            f"cluster.num_workers={world_size}",
-            "training.global_batch_size=4",
-        ]
-        return [build_deepspeed_config(make_config(Path(folder), Path("unused"), *settings), hidden_size=32)]
-    return [FsdpConfig()] if strategy == "fsdp" else []
-
-
 def _walk(
     rank: int, world_size: int, folder: str, strategy_name: str, options: dict[str, Any]
 ) -> list[tuple[set[str], set[str], dict[str, int]]]:
@@ -83,10 +71,11 @@ def _walk(
     if options.get("gradient_checkpointing"):
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     module = LossModule(model)
-    configs = _strategy_configs(folder, strategy_name, world_size)
+    settings = [f"training.strategy={strategy_name}", f"cluster.num_workers={world_size}"]
+    config = make_config(Path(folder), Path("unused"), *settings, "training.global_batch_size=4")
     optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
-    strategy = get_strategy_class(strategy_name)(
-        module, lambda named: build_optimizer(named, optimizer), device, *configs
+    strategy = build_strategy(
+        config, module, lambda named: build_optimizer(named, optimizer), device, precision="fp32", world_size=world_size
     )
     lisa = Lisa(
         LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.named_trainable_parameters(), seed=3

@@ -69,7 +69,7 @@ def strategy_of(config: TrainConfig, world_size: int) -> Any:
     from raylm.models.sizes import list_head_dims
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
-    from raylm.training.strategies.registry import build_strategy
+    from raylm.training.strategies.build import build_strategy
 
     device = torch.device("cpu")
     module = LossModule(load_model(config.model, device))
@@ -111,6 +111,6 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:
         callbacks.insert(0, HessianEstimate())
     if config.training.method == "lisa":
-        callbacks.insert(0, Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=0))
+        callbacks.insert(0, Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0))
     run_loop(run, batches, callbacks)
     return Recorder.losses

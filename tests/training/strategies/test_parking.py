@@ -23,7 +23,7 @@ from raylm.training.callbacks.lisa import Lisa
 from raylm.training.callbacks.online_reference import _overwrite_weights
 from raylm.training.step import train_step
 from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.registry import build_strategy
+from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import autocast
 from tests.ranks import Ranks, train_rank
 from tests.tiny import build_tiny_model
@@ -95,7 +95,7 @@ def _train(
 
 
 def _make_lisa(config: TrainConfig, module: LossModule) -> Lisa:
-    return Lisa(config.lisa_or_default, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+    return Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
 
 
 def test_these_runs_select_a_block_again_and_never_select_another(models: dict[str, Path]) -> None:

@@ -1,7 +1,4 @@
-"""The table of strategies, and the function that builds the strategy of a run."""
-
-import importlib
-from collections.abc import Callable
+"""Builds a run's strategy. FSDP and DeepSpeed are imported only by the runs that use them."""
 
 import torch
 
@@ -10,14 +7,9 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.prefetch import BatchReader
 from raylm.objectives.module import LossModule
 from raylm.training.strategies.base import BuildOptimizer, Strategy
+from raylm.training.strategies.ddp import DdpStrategy
 from raylm.training.strategies.parking import Parking
-
-STRATEGY_CLASSES = {
-    "single": "raylm.training.strategies.single:SingleStrategy",
-    "ddp": "raylm.training.strategies.ddp:DdpStrategy",
-    "fsdp": "raylm.training.strategies.fsdp:FsdpStrategy",
-    "deepspeed": "raylm.training.strategies.deepspeed:DeepspeedStrategy",
-}
+from raylm.training.strategies.single import SingleStrategy
 
 
 def build_strategy(
@@ -30,23 +22,22 @@ def build_strategy(
     world_size: int,
 ) -> Strategy:
     """Builds the strategy that `config` selects. FSDP2 and ZeRO-3 shard the module in place. All ranks must call it."""
-    constructor = get_strategy_class(config.strategy)
     if config.strategy == "deepspeed":
+        from raylm.training.strategies.deepspeed import DeepspeedStrategy
+
         hidden_size = module.model.config.get_text_config().hidden_size
         engine_config = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
         blank_image = BatchReader(config.model).make_blank_image_batch
-        return constructor(module, build_optimizer, device, engine_config, precision, blank_image)
+        return DeepspeedStrategy(module, build_optimizer, device, engine_config, precision, blank_image)
     parking = None
     if config.parks_blocks(precision):
         parking = Parking(module, precision, is_sharded=config.shards_weights)
     if config.strategy == "fsdp":
-        return constructor(module, build_optimizer, device, config.fsdp_or_default, precision, parking)
+        from raylm.training.strategies.fsdp import FsdpStrategy
+
+        return FsdpStrategy(module, build_optimizer, device, config.fsdp, precision, parking)
     if parking:
         parking.place_model(device)
-    return constructor(module, build_optimizer, device, parking)
-
-
-def get_strategy_class(name: str) -> Callable[..., Strategy]:
-    """Imports and returns the class of a strategy."""
-    module, _, attribute = STRATEGY_CLASSES[name].partition(":")
-    return getattr(importlib.import_module(module), attribute)
+    if config.strategy == "ddp":
+        return DdpStrategy(module, build_optimizer, device, parking)
+    return SingleStrategy(module, build_optimizer, device, parking)
