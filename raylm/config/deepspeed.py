@@ -1,23 +1,21 @@
-"""Translates the user's DeepSpeed JSON into settings of raylm, and builds the configuration for DeepSpeed.
+"""Reads the user's DeepSpeed file, and builds the configuration for `deepspeed.initialize`.
 
-raylm computes the batches, the updates and the learning rate itself. So a value of the JSON that raylm has a setting
-for becomes the default of that setting when the configuration is loaded. Everything later reads only the settings, and
-a stored run loads to the same ones. Only keys from a fixed list are passed to DeepSpeed, because others would change
-what a step computes.
+A file supplies the ZeRO stage, offloading, precision and ZeRO tuning. Batch sizes, the optimizer and the schedule come
+only from raylm's settings, so a file that sets them gets an error with the settings to use instead. Only keys from a
+fixed list reach DeepSpeed, because others would change what a step computes.
 """
 
 import json
 import logging
 import re
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+import shlex
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from pydantic import JsonValue, ValidationError
 
-from raylm.config.base import flatten, read_scalars
-from raylm.config.shared import ClusterConfig
+from raylm.config.base import flatten, flatten_settings, read_scalars
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig
 from raylm.errors import ConfigError
@@ -65,8 +63,6 @@ _WITHOUT_EFFECT = (
     # raylm scales the loss and builds the optimizer itself.
     "fp16.",
     "bf16.",
-    "optimizer.params.torch_adam",
-    "optimizer.params.adam_w_mode",
     "zero_allow_untested_optimizer",
     "zero_force_ds_cpu_optimizer",
     # DeepSpeed does not read these.
@@ -90,15 +86,27 @@ _NEUTRAL_VALUES = {
     "data_types.grad_accum_dtype": "fp32",
     "communication_data_type": "fp32",
     "gradient_predivide_factor": 1,
-    "optimizer.params.bias_correction": True,
-    "scheduler.params.last_batch_iteration": -1,
     "tensor_parallel.autotp_size": 1,
 }
 """Dotted key -> the only supported value. For other unknown keys, that is false, 0 or null."""
-_SETTINGS = {
-    f"{_ZERO}stage": "deepspeed.stage",
+_CHOICES = {
+    "torch_autocast.dtype": ("bfloat16", "torch.bfloat16", "bf16"),
+    **{f"{_ZERO}{kind}.device": ("cpu", "none") for kind in _OFFLOADED},
+}
+"""Dotted key -> its supported values in lower case."""
+_READ = {
+    "torch_autocast.enabled",
+    *(_ZERO + name for name in ("stage", "cpu_offload", "cpu_offload_param")),
+    *(f"{_ZERO}{kind}.pin_memory" for kind in _OFFLOADED),
+}
+"""The other dotted keys that take effect."""
+_ACCUMULATION = "gradient_accumulation_steps"
+_MICRO_BATCH = "train_micro_batch_size_per_gpu"
+_HYPERPARAMETERS = ("train_batch_size", _MICRO_BATCH, _ACCUMULATION, "gradient_clipping", "optimizer", "scheduler")
+"""Top-level keys whose values belong in raylm's settings."""
+_COUNTERPARTS = {
     "train_batch_size": "training.global_batch_size",
-    "train_micro_batch_size_per_gpu": "training.micro_batch_size",
+    _MICRO_BATCH: "training.micro_batch_size",
     "optimizer.params.lr": "optimizer.learning_rate",
     "optimizer.params.weight_decay": "optimizer.weight_decay",
     **{
@@ -109,42 +117,20 @@ _SETTINGS = {
     "scheduler.params.warmup_num_steps": "schedule.warmup_steps",
     "scheduler.params.warmup_type": "schedule.warmup_type",
     "scheduler.params.cos_min_ratio": "schedule.min_ratio",
-    "scheduler.params.total_num_steps": "training.max_steps",
 }
-"""Dotted key of the JSON -> setting that gets its value unchanged."""
+"""Dotted key -> the setting that takes the same value."""
 _OPTIMIZERS = ("adagrad", "adam", "adamw", "lamb", "lion", "muon", "sgd")
-_SCHEDULES = {"warmuplr": "constant", "warmupdecaylr": "linear", "warmupcosinelr": "cosine"}
-_CHOICES: dict[str, Collection[str]] = {
-    "optimizer.type": _OPTIMIZERS,
-    "scheduler.type": _SCHEDULES,
-    "torch_autocast.dtype": ("bfloat16", "torch.bfloat16", "bf16"),
-    **{f"{_ZERO}{kind}.device": ("cpu", "none") for kind in _OFFLOADED},
+_SCHEDULES: dict[str, tuple[str, dict[str, float]]] = {
+    "WarmupLR": ("constant", {}),
+    "WarmupDecayLR": ("linear", {"warmup_max_lr": 1e-3}),
+    "WarmupCosineLR": ("cosine", {"cos_min_ratio": 1e-4}),
 }
-"""Dotted key -> its supported values in lower case."""
-_ACCUMULATION = "gradient_accumulation_steps"
-_TRANSLATED = {
-    _ACCUMULATION,
-    "gradient_clipping",
-    "torch_autocast.enabled",
-    f"{_ZERO}cpu_offload",
-    f"{_ZERO}cpu_offload_param",
-    *(f"{_ZERO}{kind}.pin_memory" for kind in _OFFLOADED),
-}
-"""The other dotted keys that functions of this module read."""
-
-
-@dataclass(frozen=True, slots=True)
-class StatedSetting:
-    """A setting of raylm whose value a DeepSpeed JSON states. key: the dotted key there."""
-
-    key: str
-    setting: str
-    value: JsonValue
+"""DeepSpeed's scheduler -> `schedule.name`, and the defaults specific to that scheduler."""
 
 
 def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns what `deepspeed.config` adds to a training configuration, by dotted key: the content of the file, the
-    strategy, and each setting that the file states and the user has not set. `auto` and null count as not set.
+    """Returns the settings that `deepspeed.config` adds, by dotted key: the file's content, the strategy, and the
+    stage, offloading and precision unless the user has set them. `auto` and null count as not set.
 
     tree: the user's settings before validation.
     Raises ConfigError if the file cannot be read.
@@ -152,45 +138,34 @@ def derive_deepspeed_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
     section = tree.get("deepspeed")
     if not isinstance(section, Mapping):
         return {}
-    user = {key: read_scalars(value, {Any}) for key, value in flatten(tree).items() if value not in (None, AUTO)}
-    if user.get("training.strategy", "deepspeed") != "deepspeed":
-        return {}
     try:
         source = DeepspeedConfig(config=section.get("config")).config
-        num_workers = ClusterConfig.model_validate(tree.get("cluster", {})).max_workers
     except ValidationError:  # the validation of the full configuration reports it
         return {}
     if source is None:
         return {}
     content = _read_json(source) if isinstance(source, str) else source
-    stated = _list_stated_settings(content, user, num_workers)
-    derived = {item.setting: item.value for item in stated}
-    derived = _derive_defaults(content, user) | derived
-    effective = {"deepspeed.stage": DeepspeedConfig().stage, **derived, **user}
-    stage = effective["deepspeed.stage"]
-    has_other_optimizer = derived.get("optimizer.name") not in (None, effective.get("optimizer.name"))
-    has_other_schedule = derived.get("schedule.name") not in (None, effective.get("schedule.name"))
-    excluded = {
-        "deepspeed.offload_param": stage != 3,
-        "deepspeed.offload_optimizer": stage == 0,
-        "training.precision": stage != 0 and derived.get("training.precision") == "fp16",
-        "schedule.warmup_steps": user.get("schedule.warmup_ratio"),
-        "schedule.warmup_type": has_other_schedule,
-        **{name: has_other_optimizer for name in derived if name.startswith("optimizer.options.")},
-    }
-    derived = {name: value for name, value in derived.items() if name not in user and not excluded.get(name)}
-    return {**derived, "training.strategy": "deepspeed", "deepspeed.config": content}
+    user = {key: read_scalars(value, {Any}) for key, value in flatten(tree).items() if value not in (None, AUTO)}
+    derived = {"training.strategy": "deepspeed", **_read_settings(content)}
+    asks_for_zero = "training.strategy" in user or any(user.get(f"deepspeed.{kind}") for kind in _OFFLOADED)
+    if not content.get("zero_optimization") and not asks_for_zero:
+        derived["deepspeed.stage"] = 0
+    stage = (derived | user).get("deepspeed.stage", DeepspeedConfig().stage)
+    if stage != 3:  # like DeepSpeed, ignore offloading that the stage doesn't have
+        derived.pop("deepspeed.offload_param", None)
+    if stage == 0:
+        derived.pop("deepspeed.offload_optimizer", None)
+    return {name: value for name, value in derived.items() if name not in user} | {"deepspeed.config": content}
 
 
 def forget_replaced_json(tree: dict[str, Any], overrides: Mapping[str, Any]) -> None:
-    """Removes the stage and the offloading that a stored run has from its DeepSpeed JSON, if the overrides give another
-    one. A run stores all settings, so they would count as the user's choice. Changes `tree` in place."""
+    """Removes the stage and offloading that a stored run got from its DeepSpeed file, if the overrides name a new file.
+    Otherwise they would count as the user's choice. Changes `tree` in place."""
     section = tree.get("deepspeed")
     is_replaced = any(key.startswith("deepspeed.config") and value for key, value in flatten(overrides).items())
     if not (is_replaced and isinstance(section, dict) and isinstance(section.get("config"), Mapping)):
         return
-    stated = _list_stated_settings(read_scalars(section["config"], {Any}), {}, num_workers=1)
-    former = {item.setting: item.value for item in stated}
+    former = _read_settings(read_scalars(section["config"], {Any}))
     if not section["config"].get("zero_optimization") and read_scalars(section.get("stage"), {Any}) == 0:
         former["deepspeed.stage"] = 0
     for name in ("stage", *_OFFLOADED):
@@ -200,37 +175,25 @@ def forget_replaced_json(tree: dict[str, Any], overrides: Mapping[str, Any]) -> 
 
 
 def check_deepspeed_json(config: TrainConfig) -> None:
-    """Raises ConfigError with all keys of `deepspeed.config` that need a feature that raylm lacks. Warns about the
-    values that the run does not use because of the user's settings."""
+    """Raises ConfigError if `deepspeed.config` needs a feature that raylm lacks, or sets hyperparameters. Warns if the
+    run overrides the file's stage, offloading or precision."""
     values = _flatten_json(_get_content(config))
-    unsupported = [
-        f"{key}={json.dumps(value)}" for key, value in values.items() if not _is_supported(key, value, config)
-    ]
+    hyperparameters = {key: value for key, value in values.items() if key.partition(".")[0] in _HYPERPARAMETERS}
+    unsupported = {
+        key: value for key, value in values.items() if not (key in hyperparameters or _is_supported(key, value))
+    }
     if unsupported:
-        problem = f"raylm does not support {', '.join(unsupported)}."
+        problem = f"raylm does not support {_format_settings(unsupported)}."
         raise ConfigError("deepspeed.config", problem, "Remove these keys. docs/training.md lists what is supported.")
-    actual = flatten(config.model_dump(mode="json"))
-    for stated in list_overridden_settings(config):
-        logger.warning(
-            "deepspeed.config: %s means %s=%s, but the run uses %s because of its own settings.",
-            stated.key,
-            stated.setting,
-            json.dumps(stated.value),
-            json.dumps(actual.get(stated.setting)),
-        )
-    if "scheduler.params.total_num_steps" in values and config.training.epoch_limit:
-        logger.warning(
-            "deepspeed.config: the learning rate decays until the end of the run, which training.num_epochs=%d can "
-            "put before scheduler.params.total_num_steps.",
-            config.training.epoch_limit,
-        )
+    _check_hyperparameters(hyperparameters, config)
+    if overridden := find_overridden_settings(config):
+        logger.warning("deepspeed.config: the run overrides the file with %s.", _format_settings(overridden))
 
 
-def list_overridden_settings(config: TrainConfig) -> list[StatedSetting]:
-    """Returns the settings for which `deepspeed.config` states another value than the run uses."""
-    actual = flatten(config.model_dump(mode="json"))
-    stated = _list_stated_settings(_get_content(config), actual, config.cluster.max_workers)
-    return [item for item in stated if actual.get(item.setting) != item.value]
+def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
+    """Returns the run's settings that differ from what its DeepSpeed file says, by dotted key."""
+    actual = flatten_settings(config)
+    return {name: actual[name] for name, value in _read_settings(_get_content(config)).items() if actual[name] != value}
 
 
 def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size: int | None = None) -> dict[str, Any]:
@@ -265,7 +228,7 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
         **{key: value for key, value in content.items() if key in _PASSED_ON[""] and value != AUTO},
         # DeepSpeed only checks that these three agree; raylm decides where a step ends.
         "train_batch_size": global_batch_size,
-        "train_micro_batch_size_per_gpu": config.training.micro_batch_size,
+        _MICRO_BATCH: config.training.micro_batch_size,
         _ACCUMULATION: accumulation_steps,
         "zero_optimization": zero,
         "zero_allow_untested_optimizer": True,
@@ -306,88 +269,91 @@ def _flatten_json(content: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _list_stated_settings(
-    content: Mapping[str, Any], settings: Mapping[str, Any], num_workers: int
-) -> list[StatedSetting]:
-    """Returns the settings that a JSON states, each once. settings: the user's, by dotted key."""
+def _read_settings(content: Mapping[str, Any]) -> dict[str, JsonValue]:
+    """Returns the stage, offloading and precision that a file states, as raylm settings."""
     values = _flatten_json(content)
-    stated = [
-        *_translate_accumulation(values, settings, num_workers),
-        *_translate_offloading(values),
-        *_translate_precision(values),
-        *_translate_optimizer(values),
-        *_translate_scheduler(values),
-        *(StatedSetting(key, setting, values[key]) for key, setting in _SETTINGS.items() if key in values),
-    ]
-    return list({item.setting: item for item in stated}.values())
-
-
-def _derive_defaults(content: Mapping[str, Any], user: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the defaults of raylm that a JSON changes without stating them. user: settings by dotted key."""
-    defaults = {}
-    asks_for_zero = "training.strategy" in user or any(user.get(f"deepspeed.{kind}") for kind in _OFFLOADED)
-    if not content.get("zero_optimization") and not asks_for_zero:
-        defaults["deepspeed.stage"] = 0
-    return defaults
-
-
-def _translate_accumulation(
-    values: Mapping[str, Any], settings: Mapping[str, Any], num_workers: int
-) -> Iterator[StatedSetting]:
-    """The global batch stays that of the file if the user lowers the micro-batch size, for example to save memory."""
-    steps = values.get(_ACCUMULATION)
-    user_size = settings.get("training.micro_batch_size", 1)
-    size = values.get("train_micro_batch_size_per_gpu", user_size)
-    if isinstance(steps, int) and isinstance(size, int):
-        yield StatedSetting(_ACCUMULATION, "training.global_batch_size", steps * size * num_workers)
-
-
-def _translate_offloading(values: Mapping[str, Any]) -> Iterator[StatedSetting]:
+    settings: dict[str, JsonValue] = {}
+    if f"{_ZERO}stage" in values:
+        settings["deepspeed.stage"] = values[f"{_ZERO}stage"]
     for kind, former_name in zip(_OFFLOADED, ("cpu_offload", "cpu_offload_param"), strict=True):
-        key = f"{_ZERO}{kind}.device"
-        former_key = _ZERO + former_name
-        if key in values:
-            yield StatedSetting(key, f"deepspeed.{kind}", str(values[key]).lower() == "cpu")
-        elif former_key in values:
-            yield StatedSetting(former_key, f"deepspeed.{kind}", bool(values[former_key]))
-
-
-def _translate_precision(values: Mapping[str, Any]) -> Iterator[StatedSetting]:
-    if values.get("bf16.enabled"):
-        yield StatedSetting("bf16.enabled", "training.precision", "bf16")
+        if device := values.get(f"{_ZERO}{kind}.device"):
+            settings[f"deepspeed.{kind}"] = str(device).lower() == "cpu"
+        elif _ZERO + former_name in values:
+            settings[f"deepspeed.{kind}"] = bool(values[_ZERO + former_name])
+    if values.get("bf16.enabled") or values.get("torch_autocast.enabled"):
+        settings["training.precision"] = "bf16"
     elif values.get("fp16.enabled"):
-        yield StatedSetting("fp16.enabled", "training.precision", "fp16")
-    elif values.get("torch_autocast.enabled"):
-        yield StatedSetting("torch_autocast.enabled", "training.precision", "bf16")
+        settings["training.precision"] = "fp16"
     elif "bf16.enabled" in values:
-        yield StatedSetting("bf16.enabled", "training.precision", "fp32")
+        settings["training.precision"] = "fp32"
+    return settings
 
 
-def _translate_optimizer(values: Mapping[str, Any]) -> Iterator[StatedSetting]:
-    if "gradient_clipping" in values:
-        yield StatedSetting("gradient_clipping", "optimizer.max_grad_norm", values["gradient_clipping"] or NO_CLIPPING)
-    name = str(values.get("optimizer.type")).lower()
-    if name == "adam" and values.get("optimizer.params.adam_w_mode", True):  # DeepSpeed's Adam is AdamW by default
-        name = "adamw"
-    if name in _OPTIMIZERS:
-        yield StatedSetting("optimizer.type", "optimizer.name", name)
-    if name == "sgd":  # the default of PyTorch, but not of raylm
-        yield StatedSetting("optimizer.type", "optimizer.options.momentum", 0.0)
-
-
-def _translate_scheduler(values: Mapping[str, Any]) -> Iterator[StatedSetting]:
-    if name := _SCHEDULES.get(str(values.get("scheduler.type")).lower()):
-        yield StatedSetting("scheduler.type", "schedule.name", name)
-        yield StatedSetting("scheduler.type", "schedule.warmup_type", "log")  # DeepSpeed's default
-
-
-def _is_supported(key: str, value: JsonValue, config: TrainConfig) -> bool:
-    """Returns whether raylm supports a value of the JSON. key: as `_flatten_json` returns it."""
-    if key == "fp16.enabled":  # only stage 0 scales the loss, and then the precision is not `auto` anymore
-        return not value or config.training.precision != AUTO
+def _is_supported(key: str, value: JsonValue) -> bool:
     if key in _NEUTRAL_VALUES:
         return value == _NEUTRAL_VALUES[key]
     if key in _CHOICES:
         return str(value).lower() in _CHOICES[key]
     is_passed_on = key.partition(".")[0] in _PASSED_ON[""] or key.removeprefix(_ZERO) in _PASSED_ON[_ZERO]
-    return not value or is_passed_on or key in _SETTINGS or key in _TRANSLATED or key.startswith(_WITHOUT_EFFECT)
+    return not value or is_passed_on or key in _READ or key.startswith(_WITHOUT_EFFECT)
+
+
+def _check_hyperparameters(values: Mapping[str, JsonValue], config: TrainConfig) -> None:
+    """Raises ConfigError with the settings to use, unless the file only repeats what the run does anyway.
+
+    Accumulation steps never pass: their meaning changes with the number of workers, as in a sweep or a resumed run.
+    """
+    actual = {
+        "train_batch_size": config.training.global_batch_size,
+        _MICRO_BATCH: config.training.micro_batch_size,
+        "gradient_clipping": config.optimizer.max_grad_norm,
+        "optimizer.type": "AdamW" if config.optimizer.name == "adamw" else None,
+    }
+    if all(value == actual.get(key) for key, value in values.items()):
+        return
+    keys = dict.fromkeys(key.partition(".")[0] for key in values)
+    settings, untranslated = _translate_hyperparameters(values, config)
+    remedy = f"Remove {', '.join(keys)} from the file."
+    if settings:
+        remedy += f" To keep the values, set `{_format_settings(settings)}`."
+    if untranslated:
+        remedy += f" For {', '.join(untranslated)}, see docs/training.md#your-deepspeed-file."
+    raise ConfigError("deepspeed.config", "the file can't set batch sizes, the optimizer or the schedule.", remedy)
+
+
+def _translate_hyperparameters(
+    values: Mapping[str, JsonValue], config: TrainConfig
+) -> tuple[dict[str, JsonValue], list[str]]:
+    """Returns the settings that replace a file's hyperparameters, and the keys that have no such setting."""
+    rest = dict(values)
+    settings: dict[str, JsonValue] = {}
+    steps = rest.pop(_ACCUMULATION, None)
+    size = rest.get(_MICRO_BATCH, config.training.micro_batch_size)
+    if isinstance(steps, int) and isinstance(size, int):
+        num_replicas = config.cluster.max_workers // config.training.sequence_parallel_size
+        settings["training.global_batch_size"] = steps * size * num_replicas
+    if "gradient_clipping" in rest:
+        settings["optimizer.max_grad_norm"] = rest.pop("gradient_clipping") or NO_CLIPPING
+    if str(rest.get("optimizer.type")).lower() in _OPTIMIZERS:
+        name = str(rest.pop("optimizer.type")).lower()
+        is_decoupled = rest.pop("optimizer.params.adam_w_mode", True)  # DeepSpeed's Adam is AdamW by default
+        settings["optimizer.name"] = "adamw" if name == "adam" and is_decoupled else name
+        if name == "sgd":
+            rest.setdefault("optimizer.params.momentum", 0)  # raylm's default is 0.9
+    if str(rest.get("scheduler.type")) in _SCHEDULES:
+        name, defaults = _SCHEDULES[str(rest.pop("scheduler.type"))]
+        settings["schedule.name"] = name
+        given = flatten(_get_content(config))  # includes `auto`, which leaves a value to raylm
+        defaults = flatten({"warmup_num_steps": 1000, "warmup_type": "log", **defaults}, "scheduler.params.")
+        rest |= {key: value for key, value in defaults.items() if key not in given}
+    settings |= {setting: rest[key] for key, setting in _COUNTERPARTS.items() if key in rest}
+    if "schedule.warmup_steps" in settings and config.schedule.warmup_ratio:
+        settings["schedule.warmup_ratio"] = 0
+    return settings, [key for key in rest if key not in _COUNTERPARTS]
+
+
+def _format_settings(settings: Mapping[str, JsonValue]) -> str:
+    """Returns settings as command-line overrides."""
+    return shlex.join(
+        f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in settings.items()
+    )

@@ -30,7 +30,7 @@ def load_config(
 
     overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
     changes only the keys that are named; all other values, including mappings, are replaced.
-    The DeepSpeed JSON of a training is read too, and provides the settings that the user has not set.
+    A training run's DeepSpeed file is read too (config/deepspeed.py).
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
     tree: dict[str, Any] = {}

@@ -171,12 +171,13 @@ class TrainConfig(BaseConfig):
     def check_deepspeed(self) -> Self:
         if self.strategy != "deepspeed":
             return self
+        remedy = "Set training.strategy=fsdp and deepspeed=null"
         if self.training.method == "qlora":
-            raise ValueError("training.method=qlora excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+            raise ValueError(f"training.method=qlora excludes training.strategy=deepspeed. {remedy}")
         if self.training.ema_decay:
-            raise ValueError("training.ema_decay excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+            raise ValueError(f"training.ema_decay excludes training.strategy=deepspeed. {remedy}")
         if self.training.compile:
-            raise ValueError("training.compile excludes training.strategy=deepspeed. Set training.strategy=fsdp")
+            raise ValueError(f"training.compile excludes training.strategy=deepspeed. {remedy}")
         if self.training.precision == "fp16":
             raise ValueError(
                 "training.precision=fp16 excludes training.strategy=deepspeed. Set training.precision=bf16 or fp32, "

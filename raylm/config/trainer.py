@@ -299,8 +299,8 @@ class DeepspeedConfig(BaseConfig):
     """Keep the sharded weights in host memory (stage 3)."""
     config: Location | dict[str, Any] | None = None
     """Your own DeepSpeed configuration: path of a JSON file, or its content. It selects
-    `training.strategy=deepspeed`. Its stage, offloading, precision, batch sizes, optimizer and scheduler apply unless
-    you set other ones (docs/training.md)."""
+    `training.strategy=deepspeed`. It supplies ZeRO tuning, and the stage, offloading and precision unless you set
+    them. Batch sizes, the optimizer and the schedule come from raylm's settings (docs/training.md)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:

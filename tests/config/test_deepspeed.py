@@ -1,6 +1,7 @@
 """The user's own DeepSpeed JSON: the settings that it provides, and the keys that are passed on or refused."""
 
 import json
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -11,19 +12,20 @@ from raylm.config.deepspeed import build_deepspeed_config, check_deepspeed_json
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
+from raylm.optim.build import check_optimizer
 
 BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}, "cluster.num_workers": 2}
 CPU = {"device": "cpu"}
+FP16_ZERO = {"fp16": {"enabled": True}, "zero_optimization": {"stage": 2}}
 FROM_ANOTHER_TRAINER = {
     "_comment": "for two GPUs",
     "train_batch_size": "auto",
-    "train_micro_batch_size_per_gpu": 2,
+    "train_micro_batch_size_per_gpu": 1,
     "gradient_accumulation_steps": "auto",
     "gradient_clipping": "auto",
     "bf16": {"enabled": "auto"},
     "fp16": {"enabled": "auto", "loss_scale": 0, "hysteresis": 2},
-    "optimizer": {"type": "AdamW", "params": {"lr": "auto", "betas": "auto", "weight_decay": 0.0}},
-    "scheduler": {"type": "WarmupLR", "params": {"warmup_min_lr": "auto", "warmup_num_steps": "auto"}},
+    "optimizer": {"type": "AdamW", "params": {"lr": "auto", "betas": "auto", "weight_decay": "auto"}},
     "curriculum_learning": {"enabled": False, "curriculum_type": "seqlen"},
     "zero_optimization": {
         "stage": 3,
@@ -62,8 +64,8 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
         "steps_per_print": None,
         "wall_clock_breakdown": True,
         "train_batch_size": 8,
-        "train_micro_batch_size_per_gpu": 2,
-        "gradient_accumulation_steps": 2,
+        "train_micro_batch_size_per_gpu": 1,
+        "gradient_accumulation_steps": 4,
         "zero_optimization": {
             "stage": 3,
             "offload_optimizer": {"device": "cpu", "pin_memory": False},
@@ -94,34 +96,8 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
         ({"bfloat16": {"enabled": False}}, {"training.precision": "fp32"}),
         ({"torch_autocast": {"enabled": True, "dtype": "bfloat16"}}, {"training.precision": "bf16"}),
         ({"fp16": {"enabled": True}, "zero_optimization": {"stage": 0}}, {"training.precision": "fp16"}),
-        ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
-        ({"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5}, {"training.global_batch_size": 30}),
-        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": "auto"}),
-        ({"train_micro_batch_size_per_gpu": 3, "train_batch_size": 6}, {"training.global_batch_size": 6}),
         ({"fp16": {"enabled": True}}, {"training.precision": "fp16", "deepspeed.stage": 0}),
         ({"zero_optimization": {"offload_param": {"device": "CPU"}}}, {"deepspeed.offload_param": True}),
-        ({"scheduler": {"type": "WarmupLR", "params": {"last_batch_iteration": -1}}}, {"schedule.name": "constant"}),
-        ({"gradient_clipping": 0}, {"optimizer.max_grad_norm": 1e30}),
-        (
-            {"optimizer": {"type": "Adam", "params": {"lr": 0.1, "betas": [0.8, 0.9], "weight_decay": 0.2}}},
-            {
-                "optimizer.name": "adamw",
-                "optimizer.learning_rate": 0.1,
-                "optimizer.options.betas": [0.8, 0.9],
-                "optimizer.weight_decay": 0.2,
-            },
-        ),
-        ({"optimizer": {"type": "Adam", "params": {"adam_w_mode": False}}}, {"optimizer.name": "adam"}),
-        ({"optimizer": {"type": "SGD"}}, {"optimizer.options.momentum": 0}),
-        ({"optimizer": {"type": "SGD", "params": {"momentum": 0.5}}}, {"optimizer.options.momentum": 0.5}),
-        (
-            {"optimizer": {"params": {"lr": 0.1}}, "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.3}}},
-            {"optimizer.learning_rate": 0.3, "schedule.name": "constant", "schedule.warmup_type": "log"},
-        ),
-        (
-            {"scheduler": {"type": "WarmupCosineLR", "params": {"warmup_type": "linear", "cos_min_ratio": 0.1}}},
-            {"schedule.name": "cosine", "schedule.warmup_type": "linear", "schedule.min_ratio": 0.1},
-        ),
     ],
 )
 def test_values_of_the_file_become_settings(
@@ -138,69 +114,22 @@ def test_values_of_the_file_become_settings(
             {"zero_optimization": {"stage": 2}},
             "deepspeed.stage=3",
             {"deepspeed.stage": 3},
-            "zero_optimization.stage means deepspeed.stage=2, but the run uses 3",
+            "overrides the file with deepspeed.stage=3",
         ),
         (
             {"zero_optimization": {"stage": 3, "offload_param": CPU, "offload_optimizer": CPU}},
             "deepspeed.stage=2",
             {"deepspeed.offload_param": False, "deepspeed.offload_optimizer": True},
-            "deepspeed.offload_param=true, but the run uses false",
+            "deepspeed.offload_param=false",
         ),
-        ({"fp16": {"enabled": True}}, "training.precision=bf16", {"training.precision": "bf16"}, 'precision="fp16"'),
+        ({"fp16": {"enabled": True}}, "training.precision=bf16", {"training.precision": "bf16"}, "precision=bf16"),
         ({"bf16": {"enabled": True}}, "training.precision=auto", {"training.precision": "bf16"}, ""),
         ({"gradient_clipping": 0.5}, "optimizer.max_grad_norm=0.5", {"optimizer.max_grad_norm": 0.5}, ""),
-        ({"gradient_accumulation_steps": 3}, "training.micro_batch_size=2", {"training.global_batch_size": 12}, ""),
-        (
-            {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 1},
-            "training.micro_batch_size=2",
-            {"training.global_batch_size": 8},
-            "training.micro_batch_size=1, but the run uses 2",
-        ),
-        (
-            {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 4},
-            "training.micro_batch_size=1",
-            {"training.global_batch_size": 32},
-            "training.micro_batch_size=4, but the run uses 1",
-        ),
-        (
-            {"gradient_accumulation_steps": 1, "train_micro_batch_size_per_gpu": 1},
-            "training.micro_batch_size=2",
-            {"training.global_batch_size": 2},
-            "training.micro_batch_size=1, but the run uses 2",
-        ),
-        (
-            {"gradient_accumulation_steps": 3},
-            "training.global_batch_size=12",
-            {"training.global_batch_size": 12},
-            "training.global_batch_size=6, but the run uses 12",
-        ),
+        ({"train_batch_size": 6}, "training.global_batch_size=6", {"training.global_batch_size": 6}, ""),
+        (FP16_ZERO, "training.precision=bf16", {"training.precision": "bf16"}, "precision=bf16"),
         ({"bf16": {"enabled": True}}, "training.method=qlora", {"deepspeed.stage": 0}, ""),
         ({"bf16": {"enabled": True}}, "training.strategy=deepspeed", {"deepspeed.stage": 3}, ""),
         ({"bf16": {"enabled": True}}, "deepspeed.offload_param=true", {"deepspeed.stage": 3}, ""),
-        (
-            {"scheduler": {"type": "WarmupLR"}},
-            "schedule.name=cosine",
-            {"schedule.warmup_type": "linear"},
-            'schedule.warmup_type="log", but the run uses "linear"',
-        ),
-        (
-            {"optimizer": {"type": "AdamW", "params": {"eps": 0.1}}},
-            "optimizer.name=lion",
-            {"optimizer.name": "lion", "optimizer.options.eps": None},
-            'optimizer.type means optimizer.name="adamw", but the run uses "lion"',
-        ),
-        (
-            {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 5}}},
-            "schedule.warmup_ratio=0.1",
-            {"schedule.warmup_steps": 0},
-            "schedule.warmup_steps=5, but the run uses 0",
-        ),
-        (
-            {"scheduler": {"type": "WarmupDecayLR", "params": {"total_num_steps": 9}}},
-            "training.num_epochs=1",
-            {"training.max_steps": 9},
-            "training.num_epochs=1 can put before",
-        ),
     ],
 )
 def test_settings_of_the_user_replace_values_of_the_file_with_a_warning(
@@ -211,7 +140,7 @@ def test_settings_of_the_user_replace_values_of_the_file_with_a_warning(
     assert bool(warning) == bool(caplog.text)
 
 
-@pytest.mark.parametrize("overrides", [(), ("deepspeed.stage=2", "schedule.name=cosine", "optimizer.name=lion")])
+@pytest.mark.parametrize("overrides", [(), ("deepspeed.stage=2", "training.precision=fp32")])
 def test_a_stored_run_loads_to_the_same_settings(overrides: tuple[str, ...], tmp_path: Path) -> None:
     config = load(FROM_ANOTHER_TRAINER, *overrides)
     stored = tmp_path / "config.yaml"
@@ -248,15 +177,12 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
             "zero_quantized_weights": True,
             "zero_hpz_partition_size": 8,
         },
-        "fp16": {"enabled": True},
-        "optimizer": {"type": "OneBitAdam", "params": {"bias_correction": False}},
-        "scheduler": {"type": "OneCycle", "params": {"warmup_min_lr": 0.1}},
         "curriculum_learning": {"enabled": True},
         "tensor_parallel": {"autotp_size": 2},
     }
     with pytest.raises(ConfigError) as caught:
         load({**lacking, "steps_per_print": 5})
-    listed = ", ".join(f"{key}={json.dumps(value)}" for key, value in flatten(lacking).items())
+    listed = " ".join(f"{key}={value}".lower() for key, value in flatten(lacking).items())
     assert caught.value.problem == f"raylm does not support {listed}."
 
 
@@ -267,6 +193,14 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
         ({"zero_optimization": 3}, "run.seed=1", "does not support zero_optimization=3"),
         ({}, "training.strategy=ddp", "section deepspeed excludes training.strategy=ddp"),
         ({"zero_optimization": {"stage": 2}}, "deepspeed.offload_param=true", "offload_param=true excludes stage=2"),
+        (FP16_ZERO, "run.seed=1", "Set training.precision=bf16 or fp32"),
+        (
+            {"optimizer": {"type": "OneBitAdam"}},
+            "run.seed=1",
+            "Remove optimizer from the file. For optimizer.type, see",
+        ),
+        ({"optimizer": {"type": "AdamW"}}, "optimizer.name=lion", "optimizer.name=adamw"),
+        ({"scheduler": {"params": {"total_num_steps": 9}}}, "run.seed=1", "For scheduler.params.total_num_steps, see"),
         ({}, "deepspeed.stage=4", "deepspeed.stage=4 is not valid"),
         ({}, "cluster.num_workers=0", "cluster.num_workers"),
     ],
@@ -274,3 +208,49 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
 def test_wrong_files_and_settings_are_named(content: Any, override: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(content, override)
+
+
+def follow_advice(hyperparameters: dict[str, Any], *overrides: str) -> TrainConfig:
+    zero = {"zero_optimization": {"stage": 2}}
+    with pytest.raises(ConfigError, match=f"Remove {', '.join(hyperparameters)} from the file") as caught:
+        load(zero | hyperparameters, *overrides)
+    return load(zero, *overrides, *shlex.split(caught.value.remedy.split("`")[1]))
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
+        (
+            {"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5},
+            {"training.global_batch_size": 30, "training.micro_batch_size": 5},
+        ),
+        ({"gradient_clipping": 0}, {"optimizer.max_grad_norm": 1e30}),
+        (
+            {"optimizer": {"type": "Adam", "params": {"lr": 1e-6, "betas": [0.8, 0.9], "eps": 1e-7}}},
+            {"optimizer.name": "adamw", "optimizer.learning_rate": 1e-6, "optimizer.options.betas": [0.8, 0.9]},
+        ),
+        (
+            {"optimizer": {"type": "Adam", "params": {"adam_w_mode": False, "amsgrad": True}}},
+            {"optimizer.name": "adam"},
+        ),
+        ({"optimizer": {"type": "SGD"}}, {"optimizer.options.momentum": 0}),
+        ({"optimizer": {"type": "SGD", "params": {"momentum": 0.5}}}, {"optimizer.options.momentum": 0.5}),
+        (
+            {"optimizer": {"params": {"lr": 0.1}}, "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.3}}},
+            {"optimizer.learning_rate": 0.3, "schedule.warmup_steps": 1000, "schedule.warmup_type": "log"},
+        ),
+        (
+            {"scheduler": {"type": "WarmupDecayLR", "params": {"total_num_steps": 100_000, "warmup_min_lr": 1e-7}}},
+            {"schedule.name": "linear", "training.max_steps": None, "optimizer.learning_rate": 1e-3},
+        ),
+        (
+            {"scheduler": {"type": "WarmupCosineLR", "params": {"warmup_num_steps": "auto", "warmup_type": "linear"}}},
+            {"schedule.warmup_ratio": 0.1, "schedule.warmup_type": "linear", "schedule.min_ratio": 1e-4},
+        ),
+    ],
+)
+def test_hyperparameters_are_refused_with_advice_that_works(content: dict[str, Any], expected: dict[str, Any]) -> None:
+    config = follow_advice(content, "schedule.warmup_ratio=0.1")
+    check_optimizer(config.optimizer)
+    assert select(config, expected) == expected

@@ -49,6 +49,20 @@ def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any]
     assert trial_configs.get_report_interval(trial) is None
 
 
+def test_the_advice_for_a_deepspeed_file_gives_trials_and_best_yaml_the_same_batch(settings: dict[str, Any]) -> None:
+    zero = {"zero_optimization": {"stage": 2}}
+    batch = {"gradient_accumulation_steps": 4, "train_micro_batch_size_per_gpu": 2}
+    settings["resources"] = {"num_workers": 2}
+    settings["base"]["deepspeed.config"] = zero | batch
+    with pytest.raises(ConfigError, match=f"Remove {', '.join(batch)} from the file") as caught:
+        make_trial_configs(settings).check()
+    settings["base"]["deepspeed.config"] = zero
+    settings["base"] |= dict(setting.split("=") for setting in caught.value.remedy.split("`")[1].split())
+    trial_configs = make_trial_configs(settings)
+    for config in (*trial_configs.check(), trial_configs.merge({})):
+        assert (config.training.global_batch_size, config.training.micro_batch_size) == (16, 2)
+
+
 def test_trials_keep_the_date_on_which_the_sweep_started(
     settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.base import flatten_settings, list_object_names
-from raylm.config.deepspeed import list_overridden_settings
+from raylm.config.deepspeed import find_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import find_digest
@@ -112,9 +112,7 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
     agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
-    overridden = {stated.setting for stated in list_overridden_settings(config)}  # also needed if they are defaults
-    changed = config.flatten_changed_settings()
-    changed |= {key: value for key, value in flatten_settings(config).items() if key in overridden}
+    changed = config.flatten_changed_settings() | find_overridden_settings(config)  # even if they are defaults
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     if config.rollout and config.rollout.is_command:

@@ -159,5 +159,5 @@ def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: p
 
 
 def test_a_card_has_a_default_that_replaces_a_value_of_a_deepspeed_file(tmp_path: Path) -> None:
-    settings = {"deepspeed.config": {"gradient_clipping": 0.5}, "optimizer.max_grad_norm": 1.0}
-    assert recipe_of(card_of(tmp_path, 7, attempt(0, settings))).optimizer.max_grad_norm == 1.0
+    settings = {"deepspeed.config": {"zero_optimization": {"stage": 2}}, "deepspeed.stage": 3}
+    assert recipe_of(card_of(tmp_path, 7, attempt(0, settings))).deepspeed.stage == 3

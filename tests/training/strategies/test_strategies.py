@@ -153,22 +153,20 @@ def test_zero_takes_the_steps_of_one_process(
     ],
     ids=["a sub-group for each weight", "stage 2", "offloaded weights", "offloaded optimizer"],
 )
-def test_a_deepspeed_file_trains_with_the_values_that_it_states(
+def test_a_deepspeed_file_does_not_change_the_steps(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, zero: dict[str, Any]
 ) -> None:
     file = tmp_path / "zero.json"
-    content = {
-        "zero_optimization": {**zero, "overlap_comm": True},
-        "optimizer": {"type": "AdamW", "params": {"lr": "auto", "betas": [0.8, 0.9], "eps": 1e-6}},
-        "scheduler": {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 3, "total_num_steps": 8}},
-        "gradient_clipping": 0.3,
-        "steps_per_print": 2,
-    }
+    content = {"zero_optimization": {**zero, "overlap_comm": True}, "steps_per_print": 2}
     file.write_text(json.dumps(content))
     common = ["optimizer.learning_rate=1e-3", *METHODS["lisa"]]
-    stated = ["optimizer.options={betas: [0.8, 0.9], eps: 1e-6}", "optimizer.max_grad_norm=0.3", "training.max_steps=8"]
-    stated += ["schedule={name: linear, warmup_steps: 3, warmup_type: log}"]
-    expected = run_in_process(make_config(tiny_model_dir, tmp_path / "one", *common, *stated), ROWS)
+    common += [
+        "optimizer.options={betas: [0.8, 0.9], eps: 1e-6}",
+        "optimizer.max_grad_norm=0.3",
+        "training.max_steps=8",
+    ]
+    common += ["schedule={name: linear, warmup_steps: 3, warmup_type: log}"]
+    expected = run_in_process(make_config(tiny_model_dir, tmp_path / "one", *common), ROWS)
     config = make_config(tiny_model_dir, tmp_path / "two", *common, f"deepspeed.config={file}", "cluster.num_workers=2")
     assert config.strategy == "deepspeed"
     _assert_same_run(tmp_path / "two", pool.run(2, train_rank, config, ROWS)[0], tmp_path / "one", expected)
