@@ -83,7 +83,9 @@ def _build_config_schema(config_class: type[BaseModel]) -> JsonSchemaValue:
 def _add_dotted_keys(schema: JsonSchemaValue, section: type[BaseModel], definitions: JsonSchemaValue) -> None:
     """Lets a section and its inner sections have dotted keys, and omit any key."""
     schema.pop("required", None)
-    for name in section.model_fields:
+    for name, field in section.model_fields.items():
+        if field.exclude_if:  # null unsets an OptionalSection
+            schema["properties"][name] = {"anyOf": [schema["properties"][name], {"type": "null"}]}
         if inner_section := find_section(section, name):
             inner_schema = definitions[inner_section.__name__]
             _add_dotted_keys(inner_schema, inner_section, definitions)
