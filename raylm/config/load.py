@@ -30,7 +30,7 @@ def load_config(
 
     overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
     changes only the keys that are named; all other values, including mappings, are replaced.
-    The DeepSpeed JSON of a training is read too, and provides the settings that the user has not set.
+    A training run's DeepSpeed file is read too (config/deepspeed.py).
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
     tree: dict[str, Any] = {}
@@ -158,6 +158,10 @@ def _merge(
         changes = changes.model_dump(exclude_unset=True)
     for key, value in changes.items():
         name, dot, inner_key = str(key).partition(".")
+        field = config_class.model_fields.get(key) if config_class else None
+        if value is None and field and field.exclude_if:  # null unsets an OptionalSection
+            tree.pop(name, None)
+            continue
         section_class = find_section(config_class, name) if config_class else None
         if not dot and not (section_class and isinstance(value, Mapping | BaseModel)):
             tree[name] = map_values(value, convert_path)  # DeepSpeed's JSON is read before the validation
