@@ -10,6 +10,15 @@ from pydantic import JsonValue
 
 from raylm.errors import ConfigError
 
+ENGINE_CAPACITY_KEYS = (
+    "max_num_seqs",
+    "max_num_batched_tokens",
+    "gpu_memory_utilization",
+    "kv_cache_memory_bytes",
+    "tensor_parallel_size",
+    "pipeline_parallel_size",
+)
+"""vLLM arguments that affect only speed and memory."""
 _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|api.?key|authorization)", re.I)
 """Matches names of arguments whose values are probably secrets."""
 

@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.base import BaseConfig
+from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.sources.resolve import SourceFile
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
@@ -35,15 +36,6 @@ _MAY_CHANGE = {
     "kv_cache_gib",
     *ACTOR_PLACEMENT_KEYS,
 }
-_ENGINE_MAY_CHANGE = {
-    "max_num_seqs",
-    "max_num_batched_tokens",
-    "gpu_memory_utilization",
-    "kv_cache_memory_bytes",
-    "tensor_parallel_size",
-    "pipeline_parallel_size",
-}
-"""Arguments of vLLM that change only its speed and its use of memory."""
 
 
 def fingerprint_inference(
@@ -56,7 +48,9 @@ def fingerprint_inference(
     """
     settings = {key: value for key, value in config.model_dump(mode="json").items() if key not in _MAY_CHANGE}
     if "engine" in settings:
-        settings["engine"] = {key: value for key, value in settings["engine"].items() if key not in _ENGINE_MAY_CHANGE}
+        settings["engine"] = {
+            key: value for key, value in settings["engine"].items() if key not in ENGINE_CAPACITY_KEYS
+        }
     engine = settings.get("engine", {})
     versions = {path: fingerprint_content(Model(path, engine.get("revision"))) for path in models}
     unknown = [path for path in models if versions[path] == UNKNOWN]

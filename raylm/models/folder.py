@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.errors import ModelError
 from raylm.models.export.legacy_keys import add_config_keys, add_tokenizer_keys
-from raylm.models.generation_config import list_eos_token_ids
+from raylm.models.generation_config import GENERATION_FILE, list_eos_token_ids
 from raylm.utils.files import LFS_POINTER, LFS_START, is_lfs_pointer, write_atomically
 from raylm.utils.locks import is_locked, lock_file, work_folder
 
@@ -205,8 +205,9 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     config = read_json(Path(location.path, "config.json"))
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
+    skipped = ("config.json", _INDEX, GENERATION_FILE, "verify.json")
     for file in sorted(list_model_files(Path(location.path))):
-        if file.suffix in (".json", ".jinja", ".model") and file.name not in ("config.json", _INDEX):
+        if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
             digest.update(file.name.encode() + file.read_bytes())
     files = [safe_open(file, "pt") for file in Path(location.path).glob("*.safetensors") if with_weights]
     weights = {name: file.get_slice(name) for file in files for name in file.offset_keys()}

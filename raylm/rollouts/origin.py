@@ -8,13 +8,12 @@ subfolder of `rollouts/`, where they show what went wrong, and are generated aga
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
-from raylm.config.base import flatten
 from raylm.config.trainer import ScheduleConfig
+from raylm.errors import CheckpointError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
-from raylm.runs.checkpoints.layout import CONTENT, ROWS, TOKENS, WINDOWS, check_fingerprint
+from raylm.runs.changes import MAY_CHANGE
 from raylm.runs.run_dir import RunDir
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
@@ -23,25 +22,30 @@ logger = logging.getLogger(__name__)
 
 _AGENT_SETTINGS = ("rollout.agent", "rollout.environment")
 _REWARDS = "rollout.rewards"
-_ROLLOUT_KEYS = (CONTENT, ROWS, TOKENS, WINDOWS, "model.rope", "training.global_batch_size", "rollout.")
-"""Prefixes of the keys of an identity that determine what a generation batch contains."""
+_MAY_DIFFER_IN_REPLAY = (
+    *MAY_CHANGE,
+    "objective|optimizer|lora|lisa",
+    "training.method|freeze|vision_tower|ema_decay",
+    "run.seed",
+    "data.date|packing",
+    "rollout.engine|max_staleness",
+)
+"""`rollout.replay` starts a new run that generates nothing, and may learn from the same rollouts in another way."""
 
 
-def check_replayed_run(run_dir: str, identity: Mapping[str, Any]) -> None:
+def check_replayed_run(run_dir: str, settings: Mapping[str, object], fingerprint: Mapping[str, str]) -> None:
     """Raises CheckpointError if the rollouts of `rollout.replay` come from another model, other prompts or other
-    settings of section `rollout` than a run with this identity has."""
+    rollout settings."""
     attempts = read_attempts(Path(run_dir))
-    if attempts:
-        remedy = "Restore it, or remove rollout.replay to generate new rollouts."
-        keys = flatten(attempts[-1].fingerprint) | flatten(identity)
-        others = [key for key in keys if not key.startswith(_ROLLOUT_KEYS)]
-        check_fingerprint(Path(run_dir), attempts[-1], identity, remedy=remedy, ignored=others)
+    if attempts and (changes := attempts[-1].compare(settings, fingerprint, _MAY_DIFFER_IN_REPLAY)):
+        remedy = "Undo these changes, or remove rollout.replay to generate new rollouts."
+        raise CheckpointError(run_dir, f"can't be replayed: {'; '.join(changes)}.", remedy)
 
 
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
     """Moves the generation batches and partial files that `attempt` would not generate again to
     `rollouts/stale-NUMBER`. Steps before its first one stay. earlier: all attempts before it."""
-    if not run.rollouts.is_dir() or not attempt.fingerprint.get("rollout"):
+    if not run.rollouts.is_dir() or not attempt.is_online:
         return
     producers = _select_producers(earlier, attempt.first_step)
     is_unknown = not producers  # attempts.jsonl was deleted
@@ -58,7 +62,7 @@ def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: A
         _remove_stale_steps(file, folder, attempt.first_step, has_new_code=has_new_code)
         for file in sorted(run.rollouts.glob("batch-*.feather"), reverse=True)
     )
-    steps_per_generation = attempt.fingerprint["rollout"]["steps_per_generation"]
+    steps_per_generation = attempt.settings["rollout"]["steps_per_generation"]
     for file in run.rollouts.glob("partial-*"):
         number = int(file.name.split("-")[1])
         if has_new_agent or number * steps_per_generation > attempt.first_step:
@@ -82,9 +86,9 @@ def _select_producers(attempts: Sequence[Attempt], step: int) -> list[Attempt]:
 def _updates_differ(before: Attempt, now: Attempt) -> bool:
     """Returns whether two attempts get different weights from the same rollouts. A longer run changes most
     schedules."""
-    if any(before.fingerprint[key] != now.fingerprint[key] for key in ("optimizer", "schedule")):
+    if any(before.settings[key] != now.settings[key] for key in ("optimizer", "schedule")):
         return True
-    schedule = ScheduleConfig.model_validate(now.fingerprint["schedule"])
+    schedule = ScheduleConfig.model_validate(now.settings["schedule"])
     return any(
         compute_learning_rate_factor(schedule, step, before.num_steps)
         != compute_learning_rate_factor(schedule, step, now.num_steps)

@@ -6,21 +6,22 @@ it. The cost is about 10 kB per attempt.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten
 from raylm.config.load import load_config
+from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
+from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_changes, matches, normalize_settings
 from raylm.runs.metrics import JsonlTail
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 2
+FORMAT = 3
 """Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
 change. Files of another format are refused, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
@@ -52,10 +53,12 @@ class Attempt:
     """Last step of the run as this attempt has planned it."""
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
-    fingerprint: Mapping[str, Any]
-    """Settings and digests that later attempts are compared with (training/fingerprint.py)."""
+    fingerprint: Mapping[str, str]
+    """Setting that names an input -> digest of its content (training/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
+    commits: Mapping[str, str] = field(default_factory=dict)
+    """Hub branch or tag, such as `org/model@main` -> the commit that the run keeps (training/pins.py)."""
     datasets: Sequence[DatasetRecord] = ()
     files: Mapping[str, str] = field(default_factory=dict)
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
@@ -76,15 +79,32 @@ class Attempt:
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
         return cls(**{**line, "datasets": datasets})
 
+    @property
+    def is_online(self) -> bool:
+        """Whether it trains on rollouts."""
+        return ObjectiveConfig(name=self.settings["objective"]["name"]).is_online
+
     def load_config(self) -> TrainConfig:
         """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""
         return load_config(TrainConfig, self.settings)
 
     def takes_same_steps(self, other: "Attempt") -> bool:
         """Returns whether it makes no difference, except for rounding, which of the two takes a step."""
-        if (self.fingerprint, self.num_steps, self.code) != (other.fingerprint, other.num_steps, other.code):
+        if (self.num_steps, self.code) != (other.num_steps, other.code):
             return False
-        return bool(self.settings["training"]["precision"] == other.settings["training"]["precision"])
+        return not self.compare(other.settings, other.fingerprint, SAME_STEPS)
+
+    def compare(
+        self, settings: Mapping[str, object], fingerprint: Mapping[str, str], ignored: Collection[str] = MAY_CHANGE
+    ) -> list[str]:
+        """Returns a clause for each setting and each input that differs from this attempt's.
+
+        fingerprint: the inputs to compare. An input with the same content may have another path.
+        """
+        same = [key for key, digest in fingerprint.items() if self.fingerprint.get(key) == digest]
+        edited = [key for key in fingerprint if key in self.fingerprint and key not in same]
+        changes = list_changes(normalize_settings(self.settings), normalize_settings(settings), (*ignored, *same))
+        return changes + [f"the content of {key} has changed" for key in edited if not matches(key, ignored)]
 
 
 def read_attempts(run_dir: Path) -> list[Attempt]:
@@ -112,13 +132,7 @@ def find_first_comparable_step(attempts: Sequence[Attempt]) -> int:
 
 def describe_changes(before: Attempt, now: Attempt) -> list[str]:
     """Returns one sentence for each setting and each piece of code in which two attempts differ."""
-    old = flatten(before.settings)
-    new = flatten(now.settings)
-    changes = [
-        f"{key} was {json.dumps(old.get(key))} and is now {json.dumps(new.get(key))}"
-        for key in {**old, **new}
-        if old.get(key) != new.get(key)
-    ]
+    changes = list_changes(before.settings, now.settings)
     if before.score_name != now.score_name:
         changes.append(
             "checkpoint.metric or what it's measured on (evaluation rows, task or rewards) has changed, so early "

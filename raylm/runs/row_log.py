@@ -71,7 +71,7 @@ def read_trained_rows(run: RunDir) -> np.ndarray:
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
     for stage in stages:
-        is_online = bool(stage.attempt.fingerprint.get("rollout"))  # the record then names a row of a generation batch
+        is_online = stage.attempt.is_online  # the record then names a row of a generation batch
         for file in sorted(stage.folder.iterdir()):
             content = file.read_bytes()  # a kill can leave an incomplete record
             records = np.frombuffer(content[: len(content) // TRAINED.itemsize * TRAINED.itemsize], TRAINED)

@@ -6,10 +6,9 @@ workers, the hardware or the order of the rows. The cost: a small step can't kee
 """
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import FULL_BATCH_SIZE
@@ -45,7 +44,7 @@ def measure_epoch(table: "TokenTable", *, scale: float) -> EpochSize:
 def choose_steps(config: TrainConfig, size: EpochSize) -> TrainConfig:
     """Returns the configuration with `auto` resolved in the batch size, the epochs and packing."""
     if size.num_tokens >= _LARGE_DATASET_TOKENS:
-        return _replace_auto(config, batch_size=FULL_BATCH_SIZE, num_epochs=1, packing=True)
+        return replace_auto(config, batch_size=FULL_BATCH_SIZE, num_epochs=1, packing=True)
     num_packed = size.num_tokens / config.packed_length
     packing = config.data.packing
     if packing == "auto":
@@ -59,17 +58,7 @@ def choose_steps(config: TrainConfig, size: EpochSize) -> TrainConfig:
         batch_size = min(batch_size, FULL_BATCH_SIZE)
     epoch_steps = num_sequences / batch_size
     num_epochs = min(math.ceil(_STEPS_PER_RUN / max(1, epoch_steps)), _MAX_EPOCHS)
-    return _replace_auto(config, batch_size=round(batch_size), num_epochs=num_epochs, packing=packing)
-
-
-def pin_steps(config: TrainConfig, earlier: Mapping[str, Any]) -> TrainConfig:
-    """Resolves `auto` to the values of the run that's being resumed. earlier: its `Attempt.settings`."""
-    return _replace_auto(
-        config,
-        batch_size=earlier["training"]["global_batch_size"],
-        num_epochs=earlier["training"]["num_epochs"],
-        packing=earlier["data"]["packing"],
-    )
+    return replace_auto(config, batch_size=round(batch_size), num_epochs=num_epochs, packing=packing)
 
 
 def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
@@ -80,7 +69,8 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
     return " ".join(f"{key}={value}".lower() for key, value in values.items() if value is not None)
 
 
-def _replace_auto(config: TrainConfig, *, batch_size: int, num_epochs: int | None, packing: bool) -> TrainConfig:
+def replace_auto(config: TrainConfig, *, batch_size: int, num_epochs: int | None, packing: bool) -> TrainConfig:
+    """Returns the configuration with these values in place of `auto`."""
     training = config.training
     data = config.data
     if training.global_batch_size == "auto":

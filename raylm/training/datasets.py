@@ -26,7 +26,7 @@ from raylm.errors import DataError
 from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
 from raylm.training.auto_steps import choose_steps, measure_epoch
-from raylm.training.fingerprint import fingerprint_reference_adapter
+from raylm.training.fingerprint import fingerprint_adapter
 from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import StepCounter, estimate_order, get_packing_options, plan_evaluation, plan_order
 from raylm.utils.files import write_atomically
@@ -284,7 +284,7 @@ def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]
     key = "reference-" + compute_key(
         fingerprint_content(Model(model.path, model.revision, "sample")),
         model.model_dump(mode="json", exclude={"path"}),
-        fingerprint_reference_adapter(config),
+        fingerprint_adapter(config),
         config.method.quantized,
     )
     root = resolve_cache_root(config.data.cache)

@@ -19,7 +19,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, build_prompt_renderer, find_end_tokens, load_chat_template
-from raylm.errors import ModelError
+from raylm.errors import CheckpointError, ModelError
 from raylm.models.export.log_probs import compute_probe_log_probs, record_peaks, replace_weights, track_blocks
 from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe_prompts
 from raylm.models.export.read_back import (
@@ -42,7 +42,6 @@ from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
     SavedState,
-    check_fingerprint,
     find_checkpoint,
     format_checkpoint_name,
     list_checkpoints,
@@ -55,9 +54,9 @@ from raylm.runs.checkpoints.state import State, check_weight_shapes, restore_wei
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_events
 from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
-from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages
-from raylm.training.fingerprint import compute_settings_fingerprint
+from raylm.training.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
 
@@ -124,14 +123,13 @@ def export_run(run_dir: Path, step: int | str | None = None, dtype: str | None =
 def read_export_source(run_dir: Path, step: int | str | None) -> tuple[TrainConfig, Path]:
     """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
 
-    Raises RaylmError if there is no such checkpoint, or if it was trained with other settings.
+    Raises RaylmError if there is no such checkpoint.
     """
     check_run_format(run_dir)
     config = load_config(TrainConfig, run_dir / CONFIG_FILE)
     run = RunDir(run_dir)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
-    check_fingerprint(checkpoint, read_meta(checkpoint), compute_settings_fingerprint(config))
     return config, checkpoint
 
 
@@ -175,6 +173,7 @@ def export_checkpoint(
         experts_folder=run.path if needs_experts else None,
     )
     model = prepare_model(base, config)
+    _check_unchanged(config, model, checkpoint, meta)
     trainable = LossModule(model).named_trainable_parameters()
     if not config.method.merges:
         check_weight_shapes({name: parameter.shape for name, parameter in trainable}, state)
@@ -184,6 +183,17 @@ def export_checkpoint(
     restore_weights(trainable, state)
     restore_averages(trainable, state, config)
     return _export_model(config, run, model, meta, {})
+
+
+def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: Path, meta: CheckpointMeta) -> None:
+    """Raises CheckpointError if a setting, or a file that ends up in the export, has changed since training."""
+    has_base_weights = not all(parameter.requires_grad for parameter in model.parameters())
+    inputs = fingerprint_export_inputs(config, with_weights=has_base_weights)
+    for attempt in meta.attempts[-1:]:
+        # Inputs that the export doesn't read count as unchanged, wherever they are now.
+        if changes := attempt.compare(dump_stored_settings(config), {**attempt.fingerprint, **inputs}):
+            remedy = "The checkpoint is complete: undo these changes, then run `raylm export`."
+            raise CheckpointError(str(checkpoint), f"can't be exported: {'; '.join(changes)}.", remedy)
 
 
 class _Progress:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
@@ -40,8 +40,8 @@ class WorkerJob:
     run: RunDir
     num_steps: int
     steps_per_epoch: tuple[int, ...]
-    fingerprint: dict[str, Any]
-    """The settings and digests that determine the steps, as JSON (fingerprint.py). Checkpoints store it."""
+    fingerprint: dict[str, str]
+    """Digests of the inputs (fingerprint.py). Checkpoints store them."""
     start_from: Path | None
     """The checkpoint to resume from."""
     deadline: float | None = None

@@ -13,18 +13,18 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
+from raylm.runs.changes import list_changes
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host, read_hosts
 from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
-from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.training.checks import check_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_workers
@@ -101,7 +101,8 @@ def replay(
         now = _read_step(Path(resolved.config.run.dir), step)
         repeated = read_attempts(Path(resolved.config.run.dir))[-1]
     gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    changes = _describe_overrides(original, load_config(TrainConfig, original, overrides))
+    overridden = load_config(TrainConfig, original, overrides)
+    changes = list_changes(dump_stored_settings(original), dump_stored_settings(overridden))
     return Replay(
         step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
     )
@@ -153,12 +154,6 @@ def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str
     if config.rollout and config.objective.is_online:
         changes["rollout.replay"] = config.rollout.replay or str(run.path)
     return load_config(TrainConfig, config, changes)
-
-
-def _describe_overrides(before: TrainConfig, now: TrainConfig) -> list[str]:
-    old = flatten_settings(before)
-    new = flatten_settings(now)
-    return [f"{key} was {old.get(key)} and is now {value}" for key, value in new.items() if old.get(key) != value]
 
 
 def _describe_environment_changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:

@@ -12,30 +12,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pydantic import BaseModel
-
 from raylm.config.data import SourceConfig
 from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.engine import make_engine_paths_absolute
-from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
-from raylm.data.sources.resolve import SourceFile, list_files
+from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
 from raylm.errors import ConfigError, suggest_name
-from raylm.models.folder import find_exported_model, locate_model, resolve_commit, resolve_model_folder
+from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.runs.trackers.uploader import check_trackers
-from raylm.training.auto_steps import pin_steps
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
-from raylm.training.fingerprint import pin_date, pin_learning_rate
-from raylm.training.resume import find_origin, find_resumed_attempt, read_earlier_fingerprint
+from raylm.training.pins import HubPins, pin_defaults
+from raylm.training.resume import find_origin, find_resumed_attempt
 from raylm.utils.filesystem import get_scheme, join_url
-from raylm.utils.hub_files import get_commit
 from raylm.utils.imports import load_function
 from raylm.utils.ray_jobs import check_shared_folder
 from raylm.utils.urls import has_hidden_argument
@@ -55,6 +50,8 @@ class ResolvedRun:
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
     """Setting that names code of the user -> digest of this code."""
+    commits: Mapping[str, str]
+    """See `Attempt.commits`."""
     deadline: float | None
     """Unix time at which `training.max_time_s` is over."""
     agent_ignores_columns: bool = False
@@ -73,19 +70,14 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     run = RunDir(Path(config.run.dir), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
-    earlier_fingerprint = read_earlier_fingerprint(config, run)
-    config = pin_date(config, earlier_fingerprint)
-    config = pin_learning_rate(config, earlier_fingerprint)
-    if earlier_attempt := find_resumed_attempt(config, run):
-        config = pin_steps(config, earlier_attempt.settings)
-        config = _keep_dataset_commits(config, earlier_attempt.settings["data"])
-    train_files = tuple(list_files(config.data.train, "data.train"))
-    eval_files = tuple(list_files(config.data.eval, "data.eval"))
-    pinned = {
-        "train": _pin_datasets(config.data.train, train_files),
-        "eval": _pin_datasets(config.data.eval, eval_files),
-    }
-    config = config.model_copy(update={"data": config.data.model_copy(update=pinned)})
+    earlier = find_resumed_attempt(config, run)
+    if earlier:
+        config = pin_defaults(config, earlier)
+    pins = HubPins(earlier.commits if earlier else {})
+    train_sources, train_files = pins.pin_datasets(config.data.train, "data.train")
+    eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval")
+    data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})
+    config = config.model_copy(update={"data": data})
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
@@ -94,11 +86,11 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    config = _pin_commits(config)
+    config = pins.pin_models(config)
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), deadline)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits, deadline)
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
@@ -185,46 +177,6 @@ def _make_source_absolute(source: SourceConfig) -> SourceConfig:
     if is_local:
         path = os.path.abspath(local)
     return source.model_copy(update={"path": path})
-
-
-def _keep_dataset_commits(config: TrainConfig, earlier: Mapping[str, Any]) -> TrainConfig:
-    """Gives Hub datasets without a `revision` the commit that the resumed run had. earlier: its `data` section."""
-    update = {}
-    for setting in ("train", "eval"):
-        commits = {source["path"]: source["revision"] for source in earlier[setting]}
-        update[setting] = tuple(
-            source.model_copy(update={"revision": source.revision or commits.get(source.path)})
-            for source in getattr(config.data, setting)
-        )
-    return config.model_copy(update={"data": config.data.model_copy(update=update)})
-
-
-def _pin_datasets(sources: tuple[SourceConfig, ...], files: tuple[SourceFile, ...]) -> tuple[SourceConfig, ...]:
-    """Sets each Hub dataset's `revision` to the commit of its files, so the run's config.yaml names the same rows."""
-    commits = {file.source: get_commit(file.path) for file in files}
-    return tuple(source.model_copy(update={"revision": commits[number]}) for number, source in enumerate(sources))
-
-
-def _pin_commits(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with the commits of all hub models: the policy, the teacher and reward models."""
-    model = config.model
-    objective = config.objective
-    sections: dict[str, BaseModel] = {
-        "model": model.model_copy(update={"revision": resolve_commit(model.path, model.revision)})
-    }
-    if objective.teacher:
-        commit = resolve_commit(objective.teacher, objective.teacher_revision)
-        sections["objective"] = objective.model_copy(update={"teacher_revision": commit})
-    if config.rollout:
-        rewards = tuple(map(_pin_reward_commit, config.rollout.rewards))
-        sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
-    return config.model_copy(update=sections)
-
-
-def _pin_reward_commit(source: RewardConfig) -> RewardConfig:
-    if source.is_function:
-        return source
-    return source.model_copy(update={"revision": resolve_commit(find_exported_model(source.path), source.revision)})
 
 
 def _make_location_absolute(location: str | None) -> str | None:

@@ -8,7 +8,6 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RunDirError
@@ -16,7 +15,6 @@ from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
-    check_fingerprint,
     find_newest_checkpoint,
     list_checkpoint_folders,
     read_meta,
@@ -26,6 +24,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.urls import hide_secrets
+from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -47,13 +46,14 @@ class ResumePoint:
     unsaved: Attempt | None = None
     """The last attempt, if the run has steps or rollouts but no checkpoint of its own."""
 
-    def check(self, run: RunDir, fingerprint: Mapping[str, Any]) -> None:
-        """Raises CheckpointError if a run with this fingerprint would not continue the earlier one. Digests that
-        `fingerprint` does not have yet are not compared."""
-        if self.unsaved:
-            check_fingerprint(run.path, self.unsaved, fingerprint, remedy=f"Restore it. Or: {_START_AGAIN}")
-        if self.checkpoint:
-            check_fingerprint(self.checkpoint, read_meta(self.checkpoint), fingerprint)
+    def check(self, run: RunDir, settings: Mapping[str, object], fingerprint: Mapping[str, str]) -> None:
+        """Raises CheckpointError if a run with these stored settings and inputs wouldn't continue the earlier one."""
+        earlier = self.history[-1] if self.history else self.unsaved
+        if earlier and (changes := earlier.compare(settings, fingerprint)):
+            remedy = "Undo these changes, or start over with training.resume=null and a new run.dir."
+            if earlier.version != __version__:
+                remedy += f" If you changed nothing, continue with raylm {earlier.version}, which the run used."
+            raise CheckpointError(str(self.checkpoint or run.path), f"can't be resumed: {'; '.join(changes)}.", remedy)
 
 
 def locate_checkpoint(config: TrainConfig, run: RunDir) -> str | None:
@@ -76,16 +76,6 @@ def find_origin(config: TrainConfig, run: RunDir) -> str | None:
         return None
     attempts = read_attempts(run.path)
     return attempts[-1].origin if attempts else None
-
-
-def read_earlier_fingerprint(config: TrainConfig, run: RunDir) -> dict[str, Any]:
-    """Returns the fingerprint of the run that `training.resume` continues; empty for a new run. Raises
-    CheckpointError."""
-    location = locate_checkpoint(config, run)
-    if location is None:
-        unsaved = _find_unsaved(run) if config.training.resume else None
-        return dict(unsaved.fingerprint) if unsaved else {}
-    return dict(_read_any_meta(location).fingerprint)
 
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:

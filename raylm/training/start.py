@@ -13,17 +13,14 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
 
 from raylm.config.data import DataConfig
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
 from raylm.data.tokenization.report import DataReport
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
-from raylm.runs.checkpoints.layout import WINDOWS
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import watch_run
@@ -31,7 +28,7 @@ from raylm.runs.run_dir import SUMMARY_FILE, RunDir, begin_run, dump_stored_sett
 from raylm.training.auto_steps import describe_choice
 from raylm.training.checks import check_device
 from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
-from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
+from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
 from raylm.training.job import WorkerJob
 from raylm.training.launch.nodes import Resources, find_resources
 from raylm.training.piece_list import describe_changed_piece, write_piece_list
@@ -99,7 +96,7 @@ def start_run(
     config = resolved.config
     with open_run_dir(config, wait_s=wait_s) as run:
         point = find_resume_point(config, run)
-        _check_fingerprint(resolved, run, point, compute_settings_fingerprint(config))
+        _check_fingerprint(resolved, run, point, fingerprint_inputs(config))
         events = EventsWriter(run.start)
         events.write(describe_connecting(config.cluster.address))
         needed_cpus = config.cluster.max_workers * (config.cluster.cpus_per_worker or 1) + 1
@@ -126,7 +123,7 @@ def start_run(
             begin_run(config, run)
             set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
             append_attempt(run.path, attempt)
-            _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
+            _clear_outdated_windows(job, len(prepared.dataset.windows))
             write_piece_list(run, prepared.dataset)
             data.write_summary(run, prepared.report)
             yield StartedRun(job, resources, data)
@@ -136,15 +133,16 @@ def _check_fingerprint(
     resolved: ResolvedRun,
     run: RunDir,
     point: ResumePoint,
-    fingerprint: Mapping[str, Any],
+    fingerprint: Mapping[str, str],
     data: PlannedData | None = None,
 ) -> None:
     """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
 
     data: to name the rows that have changed.
     """
+    settings = dump_stored_settings(resolved.config)
     try:
-        point.check(run, fingerprint)
+        point.check(run, settings, fingerprint)
     except CheckpointError as error:
         if data is None:
             raise
@@ -155,17 +153,16 @@ def _check_fingerprint(
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, fingerprint)
+        check_replayed_run(rollout.replay, settings, fingerprint)
 
 
-def _clear_outdated_windows(run: RunDir, attempt: Attempt, *, has_checkpoint: bool) -> None:
-    """Deletes the records of windows, unless they belong to the data of this attempt and of its checkpoint. An earlier
-    attempt that took no step may have had other data."""
-    key = compute_key({name: value for name, value in attempt.fingerprint.items() if name.startswith(("data", "run"))})
-    marker = run.windows / f"data-{key}"
-    if not (has_checkpoint and marker.is_file()):
+def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
+    """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
+    run = job.run
+    marker = run.windows / f"started-{job.attempts[0].time}"
+    if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
-    if WINDOWS in attempt.fingerprint:
+    if num_windows > 1:
         run.windows.mkdir(exist_ok=True)
         marker.touch()
 
@@ -187,10 +184,11 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PlannedDa
         num_steps=data.order.num_steps,
         settings=dump_stored_settings(config),
         code=resolved.code,
+        commits=resolved.commits,
         score_name=name_score(resolved, data.prepared),
         origin=point.origin,
         time=round(time.time(), 3),
-        fingerprint=compute_run_fingerprint(config, data.prepared.dataset, data.prepared.table),
+        fingerprint=fingerprint_inputs(config) | fingerprint_data(data.prepared.dataset, data.prepared.table),
         datasets=tuple(_describe_datasets(data.prepared)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )

@@ -19,11 +19,11 @@ from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
 from raylm.training.resolve import resolve
 from raylm.tuning.controller import SweepController
-from raylm.tuning.functions import check_functions, has_same_training
 from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
 from raylm.tuning.progress import SweepProgress
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
+from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.search import Search
 from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
 from raylm.utils.cluster import connect_to_ray, is_local
@@ -44,8 +44,6 @@ MARKER = ".raylm-sweep"
 _MAX_DATASETS = 16
 """Maximum number of datasets that are prepared before the first trial. Trials prepare others themselves."""
 _DATE = "data.date"
-_MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_best")
-"""Settings that may change when a sweep is resumed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,16 +161,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     # The first start has added it to the base.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
         resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})
-    equivalent = ("base", "set") if has_same_training(original, resumed) else ()
-    for name in SweepConfig.model_fields:
-        value = getattr(original, name)
-        if name not in (*_MAY_CHANGE, *equivalent, "dir") and value != getattr(resumed, name):
-            detail = f", which has {value}" if isinstance(value, TuneObject) else ""
-            raise ConfigError(
-                f"{folder}: {name}",
-                f"differs from the original configuration of the sweep{detail}.",
-                f"Restore it, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}.",
-            )
+    check_same_sweep(original, resumed, str(folder))
     check_functions(original, resumed)
     with lock_file(folder / MARKER):
         state = read_journal(folder)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from pydantic import BaseModel, ValidationError
+from raylm.tuning.functions import check_functions, has_same_training
 
 from raylm.config.base import BaseConfig, collect_types, list_object_names
 from raylm.config.data import DataConfig
@@ -25,7 +26,6 @@ from raylm.errors import ConfigError
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.resolve import make_paths_absolute
-from raylm.tuning.functions import check_functions, has_same_training
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.imports import load_function
 from tests.notebook import run_cells

@@ -11,12 +11,11 @@ import hashlib
 import json
 import math
 import shutil
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.base import flatten
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
 from raylm.version import __version__
@@ -25,18 +24,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 META_FILE = "checkpoint.json"
-MAY_CHANGE = (
-    "optimizer.learning_rate",  # and optimizer.learning_rates
-    "optimizer.weight_decay",
-    "optimizer.max_grad_norm",
-    "schedule.",
-)
-"""Prefixes of the settings that may change when a run resumes, because no tensor of a checkpoint depends on them."""
-# Keys of the digests in the fingerprint of a run.
-CONTENT = "model (its content)"
-ROWS = "data (its rows)"
-TOKENS = "data (its tokens)"
-WINDOWS = "data (its windows)"
 
 
 def format_state_file_name(rank: int, world_size: int) -> str:
@@ -59,7 +46,7 @@ class CheckpointMeta:
     """Content of checkpoint.json.
 
     step: number of optimizer steps done.
-    fingerprint: settings that a resumed run must not change.
+    fingerprint: see `Attempt.fingerprint`.
     eval_loss: nats per token, None if the step was not evaluated.
     files: name -> `bytes` and `sha256`.
     shapes: name of a tensor -> its full shape.
@@ -71,7 +58,7 @@ class CheckpointMeta:
     """
 
     step: int
-    fingerprint: Mapping[str, Any]
+    fingerprint: Mapping[str, str]
     eval_loss: float | None = None
     format: int = FORMAT
     files: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -234,48 +221,6 @@ def remove_checkpoint(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         path.rename(hidden)
     shutil.rmtree(hidden, ignore_errors=True)
-
-
-def check_fingerprint(
-    path: Path,
-    earlier: CheckpointMeta | Attempt,
-    fingerprint: Mapping[str, Any],
-    *,
-    remedy: str = "Restore it, or choose a new run.dir.",
-    ignored: Collection[str] = (),
-) -> None:
-    """Raises CheckpointError if a run with this fingerprint cannot continue a checkpoint or an attempt.
-
-    Files and the base model may have moved to another folder.
-
-    path: for the message.
-    ignored: keys that may differ in addition to MAY_CHANGE.
-    """
-    before = flatten(earlier.fingerprint)
-    now = flatten(fingerprint)
-    may_change = (*MAY_CHANGE, "model.path")
-    for key in dict.fromkeys([*now, *before]):
-        if key.startswith((ROWS, TOKENS, WINDOWS)) and not (key in before and key in now):
-            continue  # the data aren't tokenized yet, or only one side has several windows
-        old = json.dumps(before.get(key))
-        new = json.dumps(now.get(key))
-        if old == new or _has_moved(before.get(key), now.get(key)) or key.startswith(may_change) or key in ignored:
-            continue
-        if key in (ROWS, TOKENS) and earlier.version != __version__:
-            remedy = (
-                f"If the data are the same, raylm {__version__} tokenizes them differently: continue with raylm "
-                f"{earlier.version}, or train the exported model in a new run.dir."
-            )
-        raise CheckpointError(str(path), f"was made with {key}={old}, the configuration says {new}.", remedy)
-
-
-def _has_moved(old: object, new: object) -> bool:
-    """Returns whether two values name the same files in other folders. Those of a Ray job are relative paths."""
-    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return all(first == second or _has_moved(first, second) for first, second in zip(old, new, strict=True))
-    if not (isinstance(old, str) and isinstance(new, str)):
-        return False
-    return (old.startswith("/") or new.startswith("/")) and Path(old).name == Path(new).name
 
 
 def _is_complete(path: Path) -> bool:

@@ -14,15 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, ModelError, RaylmError
-from raylm.runs.checkpoints.layout import CONTENT, parse_checkpoint_step
+from raylm.errors import ClusterError, RaylmError
+from raylm.runs.checkpoints.layout import parse_checkpoint_step
 from raylm.runs.checkpoints.mirror import copy_results, fetch_checkpoint, is_copy
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
-from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -54,7 +53,6 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
     try:
         if job.run.uri:  # `raylm export` needs the settings and attempts if this export fails
             copy_results(job.run.path, job.run.uri, pattern="*")
-        _check_base_is_unchanged(job)
         checkpoint = select_checkpoint(job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         # The workers have hashed the checkpoint that they started from, and all that they wrote.
@@ -99,14 +97,6 @@ def choose_export_node(
         return node in worker_nodes, node.id not in lost, node.id == preferred, node.resources.get("memory", 0)
 
     return max(nodes, key=rate).id
-
-
-def _check_base_is_unchanged(job: WorkerJob) -> None:
-    """Raises ModelError if the base model was replaced during training. Its frozen weights go into the export."""
-    current = compute_settings_fingerprint(job.config)[CONTENT]
-    if job.fingerprint.get(CONTENT, current) != current:
-        remedy = "The checkpoint is complete: restore the earlier files, then run `raylm export`."
-        raise ModelError(job.config.model.path, "has changed since training started.", remedy)
 
 
 def _export_on_cluster(

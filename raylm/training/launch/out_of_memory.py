@@ -4,13 +4,12 @@ import re
 
 from raylm.config.train import TrainConfig
 from raylm.errors import TrainingError
+from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.progress import EXPORTING
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
 """Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
-_FIXED_SETTINGS = ("data.", "training.method")
-"""Prefixes of the settings below that a resumed run cannot change."""
 
 
 def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: str) -> TrainingError | None:
@@ -39,7 +38,7 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
 
 def _describe_settings(settings: list[str]) -> str:
     """Names the settings with which the run can continue first, then those that change its steps."""
-    for_new_run = [setting for setting in settings if setting.startswith(_FIXED_SETTINGS)]
+    for_new_run = [setting for setting in settings if not matches(setting.partition("=")[0], MAY_CHANGE)]
     for_same_run = [setting for setting in settings if setting not in for_new_run]
     parts = []
     if for_same_run:

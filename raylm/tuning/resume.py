@@ -1,22 +1,30 @@
-"""Checks the functions and classes of a resumed sweep that are Python objects. sweep.yaml has only their names."""
+"""Checks that a resumed sweep is still the same sweep, and that its Python objects were passed again."""
 
 import logging
 from typing import Any
+
+from pydantic_core import to_jsonable_python
 
 from raylm.config.base import list_object_names, map_texts
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ConfigError
+from raylm.runs.changes import list_changes
 from raylm.utils.imports import ObjectName, remove_fingerprint
 from raylm.utils.ray_jobs import make_job_paths_relative
+from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
 
+_MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_best")
+"""Settings that may change when a sweep is resumed. Training settings can't, because trials must be comparable."""
 
-def has_same_training(original: SweepConfig, resumed: SweepConfig) -> bool:
-    """Returns whether `base` and `set` together are equal in two sweeps. The code of objects may differ, like that of
-    files."""
-    return _normalize_shared_settings(original) == _normalize_shared_settings(resumed)
+
+def check_same_sweep(original: SweepConfig, resumed: SweepConfig, where: str) -> None:
+    """Raises ConfigError with every change that would make it a different sweep."""
+    if changes := list_changes(_normalize(original), _normalize(resumed), (*_MAY_CHANGE, "dir")):
+        remedy = f"Undo these changes, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}."
+        raise ConfigError(where, f"can't be resumed: {'; '.join(changes)}.", remedy)
 
 
 def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
@@ -44,7 +52,10 @@ def _merge_shared_settings(config: SweepConfig) -> dict[str, Any]:
     return flatten_overrides(base) | tree.get("set", {})
 
 
-def _normalize_shared_settings(config: SweepConfig) -> dict[str, Any]:
-    """Returns `base` and `set` without what may differ: fingerprints, the folder of a job, and lists of one item."""
-    settings = make_job_paths_relative(map_texts(_merge_shared_settings(config), remove_fingerprint))
-    return {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in settings.items()}
+def _normalize(config: SweepConfig) -> dict[str, object]:
+    """Returns a sweep's settings with `base` and `set` merged, in a form in which equivalent values are equal. The code
+    of objects may differ, just like the code in files."""
+    shared = map_texts(to_jsonable_python(_merge_shared_settings(config)), remove_fingerprint)
+    shared = {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in shared.items()}
+    settings = config.model_dump(mode="json", exclude={"base", "set"}) | shared
+    return dict(make_job_paths_relative(hide_secrets(settings)))

@@ -1,0 +1,93 @@
+"""Compares stored settings with new ones, for resumed runs and sweeps, replays and exports.
+
+Every setting is compared unless MAY_CHANGE lists it, so a new setting is protected by default.
+"""
+
+import json
+from collections.abc import Collection, Mapping
+from dataclasses import asdict
+from fnmatch import fnmatchcase
+from os.path import basename
+
+from raylm.config.base import flatten, map_texts
+from raylm.config.engine import ENGINE_CAPACITY_KEYS
+from raylm.config.objective import ObjectiveConfig
+from raylm.utils.imports import remove_fingerprint
+
+SAME_STEPS = (
+    # Output and evaluation
+    "run.dir|storage_path|overwrite",
+    "checkpoint|export|metrics|evaluation",
+    "data.eval",
+    "training.eval_*|evals_per_epoch|early_stopping_patience",
+    # Hardware, speed and memory
+    "cluster|fsdp|deepspeed",
+    "model.attention",
+    "data.cache",
+    "training.strategy|micro_batch_size|sequence_parallel_size|gradient_checkpointing|compile",
+    "rollout.num_engines|accelerator_type|label_selector|resources|replay",
+    "rollout.rewards.*.num_gpus|accelerator_type|label_selector|resources",
+    f"rollout.engine.{'|'.join(ENGINE_CAPACITY_KEYS)}",
+    "rollout.engine.enforce_eager|enable_prefix_caching|data_parallel_size|distributed_executor_backend",
+    # Checks, limits and permissions
+    "*trust_remote_code",
+    "data.on_bad_row|max_bad_ratio|allow_image_paths",
+    "training.check_gradients|max_time_s|resume",
+    "rollout.*timeout_s|max_unscored_ratio",
+    # An attempt records what these lead to: its rows, its code and its number of steps
+    "data.train.*.path|revision|config|split",
+    "training.callbacks|num_epochs|max_steps",
+    "rollout.agent",
+    "rollout.rewards.*.revision",
+)
+"""Settings that by themselves affect a step only through rounding. See `matches` for the notation."""
+MAY_CHANGE = (
+    *SAME_STEPS,
+    "optimizer.learning_rate|learning_rates|weight_decay|max_grad_norm",
+    "schedule",
+    "training.precision",
+    "rollout.engine.dtype",
+)
+"""Settings that may change when a run resumes (docs/fault-tolerance.md)."""
+_COMPARED_BY_NAME = ("objective.function", "rollout.environment", "rollout.rewards.*.path")
+"""Code and reward models, which may be edited or moved but must keep their names."""
+
+
+def list_changes(before: Mapping[str, object], now: Mapping[str, object], ignored: Collection[str] = ()) -> list[str]:
+    """Returns a clause with both values for each setting that differs. ignored: patterns for `matches`."""
+    old = flatten(before)
+    new = flatten(now)
+    changed = [key for key in old | new if key not in old or key not in new or old[key] != new[key]]
+    return [
+        f"{key} was {_format_value(old, key)} and is now {_format_value(new, key)}"
+        for key in changed
+        if not matches(key, ignored)
+    ]
+
+
+def matches(key: str, patterns: Collection[str]) -> bool:
+    """Returns whether a pattern names this setting or a section that contains it.
+
+    `*` stands for any text, and `a.b|c` for both `a.b` and `a.c`.
+    """
+    for pattern in patterns:
+        section, dot, names = pattern.rpartition(".")
+        if any(fnmatchcase(f"{key}.", f"{section}{dot}{name}.*") for name in names.split("|")):
+            return True
+    return False
+
+
+def normalize_settings(settings: Mapping[str, object]) -> dict[str, object]:
+    """Returns a run's stored settings by dotted key, in a form in which equivalent values are equal."""
+    objective = ObjectiveConfig.model_validate(settings["objective"])
+    if not objective.is_online:  # the section then only affects evaluation
+        settings = {**settings, "rollout": None}
+    flat = flatten(settings) | flatten(asdict(objective.settings), "objective.")
+    for key, value in flat.items():
+        if matches(key, _COMPARED_BY_NAME):
+            flat[key] = map_texts(value, lambda path: basename(remove_fingerprint(path)))
+    return {key: value for key, value in flat.items() if value is not None}
+
+
+def _format_value(settings: Mapping[str, object], key: str) -> str:
+    return json.dumps(settings[key]) if key in settings else "unset"
