@@ -43,8 +43,7 @@ def fingerprint_export_inputs(config: TrainConfig, *, with_weights: bool) -> dic
     fingerprint = {"model.path (config or tokenizer)": fingerprint_content(Model(model.path, model.revision, "none"))}
     if with_weights:
         fingerprint["model.path"] = fingerprint_content(Model(model.path, model.revision, "sample"))
-    if template := fingerprint_template(config.data.template):
-        fingerprint["data.template"] = template
+    fingerprint["data.template"] = fingerprint_template(config.data.template) or config.data.template
     if adapter := config.lora_or_default.adapter:
         settings = adopt_adapter_settings(LoraConfig(adapter=adapter))
         fingerprint["lora.adapter (config)"] = compute_key(settings.model_dump(exclude={"adapter"}))

@@ -18,13 +18,14 @@ PARTIAL_FILES = ("partial-000001-abc.jsonl", "partial-000003-abc.jsonl")
 def attempt(
     first_step: int, *, rate: float = 1.0, num_steps: int = 8, schedule: Any = "cosine", **code: str
 ) -> Attempt:
-    identity = {
+    settings = {
+        "objective": {"name": "grpo"},
         "optimizer": OptimizerConfig(learning_rate=rate).model_dump(mode="json"),
         "schedule": ScheduleConfig(name=schedule).model_dump(mode="json"),
         "rollout": {"steps_per_generation": 2},
     }
     return Attempt(
-        7, first_step, num_steps, {}, identity, {key.replace("_", "."): value for key, value in code.items()}
+        7, first_step, num_steps, settings, {}, {key.replace("_", "."): value for key, value in code.items()}
     )
 
 

@@ -182,12 +182,12 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
 
 
 def fingerprint_training(settings: dict[str, Any]) -> Any:
-    from raylm.training.fingerprint import compute_settings_fingerprint
+    from raylm.training.fingerprint import fingerprint_inputs
     from raylm.training.resolve import resolve
 
     run = resolve(load_config(TrainConfig, settings))
     files = [fingerprint_content(file) for file in (*run.train_files, *run.eval_files)]
-    return compute_settings_fingerprint(run.config), run.code, files, run.config.deepspeed
+    return fingerprint_inputs(run.config), run.code, files, run.config.deepspeed
 
 
 def fingerprint_server(settings: dict[str, Any]) -> Any:

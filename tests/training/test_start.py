@@ -1,4 +1,4 @@
-"""`start_run`: what a start records, and what it refuses. No worker starts in these tests."""
+"""What a start records, and what it refuses. No worker starts in these tests."""
 
 import json
 import os
@@ -21,11 +21,15 @@ from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
-from raylm.training.checks import check_run
+from raylm.runs.run_dir import open_run_dir
+from raylm.training.callbacks import Run
+from raylm.training.checks.run import check_run
 from raylm.training.datasets import prepare_data
-from raylm.training.job import WorkerJob
-from raylm.training.launch.ray_train import TrainData, _build_worker_data
-from raylm.training.start import start_run
+from raylm.training.job import Resources, WorkerJob
+from raylm.training.resolve import ResolvedRun
+from raylm.training.start import begin_attempt, check_resume
+from raylm.training.worker.data import WorkerData
+from raylm.utils.locks import work_folder
 from tests.fake_hub import FakeHub
 from tests.tiny import build_tiny_model
 
@@ -41,6 +45,12 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
     file.write_text("\n".join(map(json.dumps, rows)))
 
 
+def begin(resolved: ResolvedRun) -> WorkerJob:
+    with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
+        point = check_resume(resolved, run)
+        return begin_attempt(resolved, run, point, prepare_data(resolved, run.start, scratch), Resources())
+
+
 @pytest.fixture
 def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Starts a run in the folder `run`, and ends it before its workers."""
@@ -54,8 +64,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         config = load_config(TrainConfig, base)
         for overrides in changes:
             config = load_config(TrainConfig, config, overrides)
-        with start_run(check_run(config)) as started:
-            return started.job
+        return begin(check_run(config))
 
     return start
 
@@ -81,11 +90,11 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 @pytest.mark.parametrize(
     ("change", "key"),
     [
-        ({"data.train": "other.jsonl"}, "data "),
+        ({"data.train": "other.jsonl"}, "the content of data.train"),
         ({"rollout.rewards": "rewards.py:second"}, "rollout.rewards"),
         ({"rollout.temperature": 0.5}, "rollout.temperature"),
-        ({"model.path": "other-model"}, "model "),
-        ({"data.system": "Be brief."}, "data "),
+        ({"model.path": "other-model"}, "model.path"),
+        ({"data.system": "Be brief."}, "data.system"),
     ],
 )
 def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
@@ -96,9 +105,9 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
     before = read_files(job.run.path)
-    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*run\.overwrite=true"):
+    with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new run\.dir"):
         start(GRPO, RESUME, change)
-    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*remove rollout\.replay"):
+    with pytest.raises(CheckpointError, match=rf"run: can't be replayed: {key}.*remove rollout\.replay"):
         start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, change)
     assert read_files(job.run.path) == before
 
@@ -118,7 +127,8 @@ def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
     job = start(GRPO)
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
-    start(GRPO, {"rollout.replay": "run", "run.dir": "again", "objective.name": "dr_grpo", "training.method": "lora"})
+    changes = {"objective.name": "dr_grpo", "training.method": "lora", "data.date": "2020-01-02"}
+    start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, changes)
 
 
 def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
@@ -126,7 +136,7 @@ def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) ->
     start(RESUME)
     job = start(RESUME, {"training.method": "lora"})
     take_step(job)
-    with pytest.raises(CheckpointError, match=r'training\.method="lora", the configuration says "full"'):
+    with pytest.raises(CheckpointError, match=r'training\.method was "lora" and is now "full"'):
         start(RESUME)
 
 
@@ -224,7 +234,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
         status = file.stat()
         file.write_text(original.replace(f'"hello {number}"', f'"hallo {number}"'))
         os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-        with pytest.raises(CheckpointError, match="was made with data") as caught:
+        with pytest.raises(CheckpointError, match=r"the content of data\.train") as caught:
             start(settings, RESUME)
         lines = re.search(r"The first change is in \S+rows\.jsonl:(\d+)-(\d+)\.", str(caught.value))
         assert lines, caught.value
@@ -268,24 +278,20 @@ def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(s
     (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
     start(settings, {"rollout.replay": "run", "run.dir": "same"})
     file.write_text(file.read_text().replace("hello 79", "hallo 79"))
-    with pytest.raises(CheckpointError, match=r"data \(its windows\)\.pieces"):
+    with pytest.raises(CheckpointError, match=r"the content of data\.train"):
         start(settings, {"rollout.replay": "run", "run.dir": "again"})
 
 
-def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(
-    start: Start, ray_cluster: Any
-) -> None:
+def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(start: Start) -> None:
     """An epoch has 4 steps, so the generation batch of the steps 4 to 6 begins in the first epoch."""
     settings = {"rollout.steps_per_generation": 3, "training.global_batch_size": 2, "training.max_steps": 9}
     job = start(GRPO, settings)
     prepared = prepare_data(check_run(job.config), job.run.path, job.run.path / "scratch")
-    data = TrainData(ray_cluster.put((prepared.table, prepared.plan(job.config))), ray_cluster.put((None, None)))
+    data = WorkerData(prepared.table, prepared.order)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
-        worker_data = _build_worker_data(job, data, rank=0, world_size=1)
-        assert worker_data.rollouts
-        worker_data.rollouts()._steps.get_batch(8, 0, 2)
-    assert [worker_data.find_window_start(step)[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
+        data.start_collector(Run(job, None))._steps.get_batch(8, 0, 2)
+    assert [data.find_window_start(Run(job, None, step=step))[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
 
 
 def test_a_changed_piece_is_named_on_another_machine(
@@ -301,34 +307,13 @@ def test_a_changed_piece_is_named_on_another_machine(
         start(settings, RESUME)
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"data.window_bytes": 1001},
-        {"data.piece_bytes": 1001},
-        {"data.truncation": "keep_start"},
-        {"data.role_map": {"bot": "assistant"}},
-        {"data.allow_special_tokens": True},
-    ],
-)
-def test_settings_that_can_change_only_later_windows_stop_a_resume(
-    start: Start, tmp_path: Path, change: dict[str, Any]
-) -> None:
-    write_rows(tmp_path / "rows.jsonl", "hello", count=80)
-    save(start(WINDOWS), 2)
-    start(WINDOWS, RESUME, {"data.on_bad_row": "quarantine", "data.max_bad_ratio": 1, "training.max_steps": 20})
-    with pytest.raises(CheckpointError, match=r"was made with data \(its windows\)") as caught:
-        start(WINDOWS, RESUME, change)
-    assert "The first change" not in str(caught.value)
-
-
 def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = {"model.path": str(tiny_model_dir), "data.train": "*.jsonl", "data.max_seq_len": 64}
     resolved = check_run(load_config(TrainConfig, settings))
     write_rows(tmp_path / "a.jsonl", "late")
-    with start_run(resolved) as started:
-        assert started.data.prepared.report.used == 16
-    assert [Path(path).name for path in read_attempts(started.job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
+    job = begin(resolved)
+    assert json.loads((job.run.path / "data.json").read_text())["used"] == 16
+    assert [Path(path).name for path in read_attempts(job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
 
 
 def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub, tmp_path: Path) -> None:

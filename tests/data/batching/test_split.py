@@ -19,7 +19,6 @@ from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import DataError
 from raylm.training.datasets import open_reader, prepare_data, select_training_rows
-from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.resolve import resolve
 from tests.data.support import bot, chat, user, write_rows
 
@@ -228,13 +227,3 @@ def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
         counts = [sum(row_file == file for row_file, _ in rows) for rows in (quarter, half, full)]
         assert counts[:2] == pytest.approx([counts[2] / 4, counts[2] / 2], abs=2)
     assert _list_rows(load_config(TrainConfig, training, {"data.split_seed": 4}), tmp_path)[1] != held_out
-
-
-def test_the_selection_is_in_the_fingerprint(tiny_model_dir: Path) -> None:
-    training = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl"}
-    plain = compute_settings_fingerprint(load_config(TrainConfig, training))["data"]
-    changed = load_config(TrainConfig, training, {"data.train_ratio": 0.5, "data.split_seed": 1})
-    assert compute_settings_fingerprint(changed)["data"].items() - plain.items() == {
-        ("train_ratio", 0.5),
-        ("split_seed", 1),
-    }

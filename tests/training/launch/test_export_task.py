@@ -15,20 +15,19 @@ from safetensors.torch import load_file, save_file
 
 import raylm
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, ModelError, TrainingError
+from raylm.errors import CheckpointError, TrainingError
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.checkpoints.mirror import copy_results
 from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
 from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
 from raylm.utils.placement import Node, Placement
 from tests.conftest import PAIRS, command_line
 from tests.tiny import build_tiny_model
-from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
+from tests.training.support import ONE_PASS, Rows, make_attempt, make_config, read_checkpoint, run_in_process
 from tests.waiting import wait_until
 
 ROWS = Rows()
@@ -193,16 +192,17 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
 def make_lora_job(tmp_path: Path) -> WorkerJob:
     """Returns a LoRA run on its own base, whose workers have ended."""
     settings = (build_tiny_model(tmp_path / "base"), tmp_path / "run", "training.method=lora", "training.max_steps=1")
-    run_in_process(make_config(*settings, ONE_PASS), ROWS)
+    config = make_config(*settings, ONE_PASS)
+    run_in_process(config, ROWS, attempts=(make_attempt(config),))
     config = make_config(*settings, ONE_PASS, "export.enabled=true")
-    return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), compute_settings_fingerprint(config), None)
+    return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), {}, None)
 
 
 def test_a_base_that_was_replaced_during_training_is_not_merged(tmp_path: Path) -> None:
     job = make_lora_job(tmp_path)
     weights = tmp_path / "base" / "model.safetensors"
     save_file({name: 2 * weight for name, weight in load_file(weights).items()}, weights)
-    with pytest.raises(ModelError, match="has changed since training started"):
+    with pytest.raises(CheckpointError, match=r"the content of model\.path has changed"):
         export_trained_model(job, WorkerResult(1, None))
     assert not job.run.export.exists()
 
