@@ -58,6 +58,8 @@ def list_changes(before: Mapping[str, object], now: Mapping[str, object], ignore
     old = flatten(before)
     new = flatten(now)
     changed = [key for key in old | new if key not in old or key not in new or old[key] != new[key]]
+    # A section that was null or empty is described by its settings.
+    changed = [key for key in changed if not any(other.startswith(f"{key}.") for other in changed)]
     return [
         f"{key} was {_format_value(old, key)} and is now {_format_value(new, key)}"
         for key in changed

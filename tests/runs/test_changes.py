@@ -6,7 +6,7 @@ from raylm.config.base import flatten
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
-from raylm.runs.changes import MAY_CHANGE, matches
+from raylm.runs.changes import MAY_CHANGE, list_changes, matches
 from raylm.runs.run_dir import dump_stored_settings
 
 GRPO = {"model.path": "m", "data.train": "rows.jsonl", "objective.name": "grpo", "rollout.rewards": "/a/r.py:f"}
@@ -75,3 +75,8 @@ def test_other_changes_are_named_with_both_values(override: str, change: str) ->
 def test_rollouts_that_only_evaluate_may_change() -> None:
     sft = ("objective.name=sft", "data.eval=other.jsonl")
     assert not record(*sft).compare(record(*sft, "rollout.max_tokens=5").settings, {})
+
+
+def test_null_is_a_value_unless_it_stands_for_a_section() -> None:
+    changes = list_changes({"rope": None}, {"rope": {"factor": 2}, "num_epochs": None})
+    assert changes == ["rope.factor was unset and is now 2", "num_epochs was unset and is now null"]

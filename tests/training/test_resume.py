@@ -121,6 +121,22 @@ def test_an_export_needs_only_the_files_that_it_reads(config: TrainConfig, base:
         raylm.export(run)
 
 
+def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
+    config: TrainConfig, tmp_path: Path
+) -> None:
+    train(config, ["training.method=lora", "export.enabled=true", f"run.dir={tmp_path}/first"])
+    adapter = tmp_path / "first/adapter"
+    lora = ["training.method=lora", f"lora.adapter={adapter}", "training.resume=auto"]
+    run = train(config, lora).run_dir
+    double_weights(adapter)
+    assert raylm.export(run).step == 1
+    with pytest.raises(CheckpointError, match=r"resumed: the content of lora\.adapter has changed"):
+        train(config, lora)
+    edit_json(adapter / "adapter_config.json", lora_alpha=1)
+    with pytest.raises(CheckpointError, match=r"exported: the content of lora\.adapter \(config\)"):
+        raylm.export(run)
+
+
 def test_a_refused_resume_names_all_changes_and_its_advice_works(config: TrainConfig, tmp_path: Path) -> None:
     train(config)
     changes = ["training.resume=auto", "run.seed=1", "data.truncation=drop", "optimizer.learning_rate=1e-3"]
