@@ -9,21 +9,18 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
 
 from raylm.config.data import DataConfig
-from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import name_files
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
-from raylm.runs.checkpoints.layout import WINDOWS
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.training.auto_steps import describe_choice
 from raylm.training.datasets import PreparedData, make_reference_caches
-from raylm.training.fingerprint import compute_run_fingerprint, compute_settings_fingerprint
+from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
 from raylm.training.job import Resources, WorkerJob
 from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
@@ -42,7 +39,7 @@ logger = logging.getLogger(__name__)
 def check_resume(resolved: ResolvedRun, run: RunDir) -> ResumePoint:
     """Returns where the run starts. Raises RaylmError if its settings don't match the attempt that it continues."""
     point = find_resume_point(resolved.config, run)
-    _check_fingerprint(resolved, run, point, compute_settings_fingerprint(resolved.config))
+    _check_unchanged(resolved, run, point, fingerprint_inputs(resolved.config))
     return point
 
 
@@ -60,32 +57,33 @@ def begin_attempt(
     warn_about_idle_workers(config)
     earlier = read_attempts(run.path) if config.training.resume else []
     attempt = _describe_attempt(resolved, point, data, number=len(earlier))
-    _check_fingerprint(resolved, run, point, attempt.fingerprint, data)
+    _check_unchanged(resolved, run, point, attempt.fingerprint, data)
     job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
     _log_resume(job, point, earlier)
     begin_run(config, run)
     set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
     append_attempt(run.path, attempt)
-    _clear_outdated_windows(run, attempt, has_checkpoint=point.checkpoint is not None)
+    _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run, data.dataset)
     data.write_summary(run, data.report)
     EventsWriter(run.path).write("starting the workers")
     return job
 
 
-def _check_fingerprint(
+def _check_unchanged(
     resolved: ResolvedRun,
     run: RunDir,
     point: ResumePoint,
-    fingerprint: Mapping[str, Any],
+    fingerprint: Mapping[str, str],
     data: PreparedData | None = None,
 ) -> None:
     """Raises CheckpointError if a run does not fit the checkpoint or the recorded rollouts that it would train on.
 
     data: to name the rows that have changed.
     """
+    settings = dump_stored_settings(resolved.config)
     try:
-        point.check(run, fingerprint)
+        point.check(run, settings, fingerprint)
     except CheckpointError as error:
         if data is None:
             raise
@@ -96,17 +94,16 @@ def _check_fingerprint(
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, fingerprint)
+        check_replayed_run(rollout.replay, settings, fingerprint)
 
 
-def _clear_outdated_windows(run: RunDir, attempt: Attempt, *, has_checkpoint: bool) -> None:
-    """Deletes the records of windows, unless they belong to the data of this attempt and of its checkpoint. An earlier
-    attempt that took no step may have had other data."""
-    key = compute_key({name: value for name, value in attempt.fingerprint.items() if name.startswith(("data", "run"))})
-    marker = run.windows / f"data-{key}"
-    if not (has_checkpoint and marker.is_file()):
+def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
+    """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
+    run = job.run
+    marker = run.windows / f"started-{job.attempts[0].time}"
+    if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
-    if WINDOWS in attempt.fingerprint:
+    if num_windows > 1:
         run.windows.mkdir(exist_ok=True)
         marker.touch()
 
@@ -120,10 +117,11 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         num_steps=data.order.num_steps,
         settings=dump_stored_settings(config),
         code=resolved.code,
+        commits=resolved.commits,
         score_name=name_score(resolved, data),
         origin=point.origin,
         time=round(time.time(), 3),
-        fingerprint=compute_run_fingerprint(config, data.dataset, data.table),
+        fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
         files=dict(zip(name_files(resolved.train_files), versions, strict=True)),
     )

@@ -9,7 +9,7 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.optim.checks import warn_about_default_learning_rate
 from raylm.training.resolve import resolve
-from tests.training.support import Rows, make_config, run_in_process
+from tests.training.support import Rows, make_attempt, make_config, run_in_process
 
 LORA = {"model.path": "model", "data.train": "rows.json", "training.method": "lora"}
 DATA = Path(__file__).parents[2] / "examples/data/identity.json"
@@ -42,7 +42,8 @@ def test_stored_settings_have_the_rate() -> None:
 def test_a_resumed_run_keeps_its_rate(tiny_model_dir: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     first = ("training.method=lora", "training.max_steps=1", "optimizer.learning_rate=2e-5")
-    run_in_process(make_config(tiny_model_dir, run_dir, *first), Rows(4))
+    config = make_config(tiny_model_dir, run_dir, *first)
+    run_in_process(config, Rows(4), attempts=(make_attempt(config),))
     settings = LORA | {"model.path": str(tiny_model_dir), "data.train": str(DATA), "run.dir": str(run_dir)}
 
     def resolve_rate(*overrides: str) -> float:

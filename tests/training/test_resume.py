@@ -1,21 +1,26 @@
-"""Settings that may change when a run resumes, and the description of the next step."""
+"""Inputs that may move but not change when a run resumes or is exported, and the description of the next step."""
 
+import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+import raylm
+from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import CheckpointMeta, check_fingerprint, find_newest_checkpoint, list_checkpoints
-from raylm.training.fingerprint import compute_run_fingerprint
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
+from raylm.training.pins import HubPins
 from raylm.training.resume import describe_resume
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.in_process import train
+from tests.training.support import Rows, make_attempt, make_config, read_checkpoint, run_in_process
 
+OLD = "a" * 40
+NEW = "b" * 40
 OTHER = "learning rate {} (with the previous 20 steps: {})"
 
 
@@ -39,95 +44,146 @@ def test_a_run_of_another_length_says_its_next_learning_rate(
     assert describe_resume(config, step, num_steps, former) == line
 
 
-def _identity(
-    tiny_model_dir: Path, run_dir: Path, *overrides: str, digests: tuple[int, int] = (1, 2)
-) -> dict[str, Any]:
-    table = SimpleNamespace(lengths=np.array([5, 7], np.int32), digests=np.array(digests), count_loss_tokens=lambda: 6)
-    table.compute_digest = lambda: str(digests)
-    dataset = SimpleNamespace(windows=[[]])
-    return compute_run_fingerprint(make_config(tiny_model_dir, run_dir, *overrides), dataset, table)  # type: ignore[arg-type]
+def compare(before: Attempt, config: TrainConfig) -> list[str]:
+    now = make_attempt(config)
+    return before.compare(now.settings, now.fingerprint)
 
 
-def test_rates_decay_clipping_and_schedule_may_change_when_a_run_resumes(tiny_model_dir: Path, tmp_path: Path) -> None:
-    before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
-    changes = ["optimizer.learning_rate=0.002", "optimizer.weight_decay=0.5", "optimizer.max_grad_norm=0.1"]
-    changes += ["optimizer.learning_rates={norm: 0.003}", "schedule.name=linear"]
-    now = _identity(tiny_model_dir, tmp_path, *changes)
-    assert now != before.fingerprint
-    check_fingerprint(tmp_path, before, now)
+def edit_json(file: Path, **entries: object) -> None:
+    file.write_text(json.dumps(json.loads(file.read_text()) | entries))
 
 
-def test_another_template_in_the_same_file_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
+def double_weights(model: Path) -> None:
+    for file in model.glob("*.safetensors"):
+        save_file({name: 2 * weight for name, weight in load_file(file).items()}, file)
+
+
+@pytest.fixture
+def base(tiny_model_dir: Path, tmp_path: Path) -> Path:
+    return shutil.copytree(tiny_model_dir, tmp_path / "base")
+
+
+@pytest.fixture
+def config(base: Path, tmp_path: Path) -> TrainConfig:
+    """One step of full fine-tuning."""
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("\n".join(json.dumps({"prompt": f"hello {number}", "completion": "yes"}) for number in range(8)))
+    return make_config(base, tmp_path / "run", f"data.train={rows}", "training.max_steps=1")
+
+
+def test_a_template_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:
     file = tmp_path / "mine.yaml"
     file.write_text("{base: chatml, default_system: You are kind.}")
-    before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
+    config = make_config(tiny_model_dir, tmp_path, f"data.template={file}")
+    before = make_attempt(config)
+    moved = file.rename(tmp_path / "renamed.yaml")
+    assert not compare(before, make_config(tiny_model_dir, tmp_path, f"data.template={moved}"))
     file.write_text("{base: chatml, default_system: You are Bob.}")
-    with pytest.raises(CheckpointError, match=r"was made with data.template \(its content\)"):
-        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, f"data.template={file}"))
+    assert compare(before, config) == ["the content of data.template has changed"]
 
 
-def test_other_assistant_turns_of_the_same_length_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
-    before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
-    with pytest.raises(CheckpointError, match="was made with data"):
-        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, digests=(2, 1)))
+@pytest.mark.parametrize("setting", ["model.path", "objective.teacher"])
+def test_a_model_may_move_and_be_resharded_but_not_change(tiny_model_dir: Path, base: Path, setting: str) -> None:
+    distill = (tiny_model_dir, Path("run"), "objective.name=distill", f"objective.teacher={tiny_model_dir}")
+    before = make_attempt(make_config(*distill))
+    (base / "model.safetensors").unlink()
+    AutoModelForCausalLM.from_pretrained(tiny_model_dir).save_pretrained(base, max_shard_size="40KB")
+    assert len(list(base.glob("*.safetensors"))) > 1
+    moved = make_config(*distill, f"{setting}={base}")
+    assert not compare(before, moved)
+    double_weights(base)
+    assert compare(before, moved) == [
+        f'{setting} was "{tiny_model_dir}" and is now "{base}"',
+        f"the content of {setting} has changed",
+    ]
 
 
-@pytest.mark.parametrize(
-    ("override", "message"),
-    [
-        ("optimizer.name=lion", r'optimizer\.name="adamw", the configuration says "lion"'),
-        (
-            "optimizer.options={betas: [0.9, 0.99]}",
-            r"optimizer\.options\.betas=null, the configuration says \[0\.9, 0\.99",
-        ),
-        ("loss.label_smoothing=0.1", r"loss\.label_smoothing=0\.0, the configuration says 0\.1"),
-        ("data.date=2026-07-04", r'data\.date \(in templates\)="[\d-]+", the configuration says "2026-07-04"'),
-        ("training.method=lora", r'training\.method="full", the configuration says "lora"'),
-        (f"data.template={'x' * 200}{{input_text}}", rf'the configuration says "{"x" * 200}'),
-    ],
-)
-def test_every_other_setting_is_named_with_both_values(
-    tiny_model_dir: Path, tmp_path: Path, override: str, message: str
+def test_generation_settings_count_only_if_rollouts_use_them(base: Path) -> None:
+    grpo = ("objective.name=grpo", "rollout.rewards=rewards.py:score", "rollout.max_tokens=8")
+    configs = [make_config(base, Path("run"), *settings) for settings in ((), grpo, (*grpo, "rollout.agent=a.py:f"))]
+    attempts = list(map(make_attempt, configs))
+    edit_json(base / "generation_config.json", max_new_tokens=5)
+    assert [len(changes) for changes in map(compare, attempts, configs)] == [0, 0, 1]
+    edit_json(base / "generation_config.json", eos_token_id=[7, 8])
+    assert [len(changes) for changes in map(compare, attempts, configs)] == [0, 1, 1]
+
+
+def test_an_export_needs_only_the_files_that_it_reads(config: TrainConfig, base: Path, tmp_path: Path) -> None:
+    teacher = shutil.copytree(base, tmp_path / "teacher")
+    run = train(config, ["objective.name=distill", f"objective.teacher={teacher}"]).run_dir
+    shutil.rmtree(teacher)
+    (tmp_path / "rows.jsonl").unlink()
+    edit_json(base / "generation_config.json", max_new_tokens=5)
+    double_weights(base)  # the checkpoint has all weights
+    assert raylm.export(run).step == 1
+    edit_json(base / "config.json", rms_norm_eps=0.1)
+    with pytest.raises(CheckpointError, match=r"exported: the content of model\.path \(config or tokenizer\)"):
+        raylm.export(run)
+
+
+def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
+    config: TrainConfig, tmp_path: Path
 ) -> None:
-    before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path))
-    with pytest.raises(CheckpointError, match=message):
-        check_fingerprint(tmp_path, before, _identity(tiny_model_dir, tmp_path, override, "optimizer.learning_rate=1"))
+    train(config, ["training.method=lora", "export.enabled=true", f"run.dir={tmp_path}/first"])
+    adapter = tmp_path / "first/adapter"
+    lora = ["training.method=lora", f"lora.adapter={adapter}", "training.resume=auto"]
+    run = train(config, lora).run_dir
+    double_weights(adapter)
+    assert raylm.export(run).step == 1
+    with pytest.raises(CheckpointError, match=r"resumed: the content of lora\.adapter has changed"):
+        train(config, lora)
+    edit_json(adapter / "adapter_config.json", lora_alpha=1)
+    with pytest.raises(CheckpointError, match=r"exported: the content of lora\.adapter \(config\)"):
+        raylm.export(run)
 
 
-def test_the_base_model_may_move_but_not_change(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """Its weights may also be sharded in another way, and they may change if the checkpoint has all weights."""
-    moved = tmp_path / "moved"
-    lora = "training.method=lora"
-    model = AutoModelForCausalLM.from_pretrained(tiny_model_dir)
-    before = CheckpointMeta(4, _identity(tiny_model_dir, tmp_path, lora))
-    shutil.copytree(tiny_model_dir, moved, ignore=shutil.ignore_patterns("*.safetensors"))
-    model.save_pretrained(moved, max_shard_size="40KB")
-    assert len(list(moved.glob("*.safetensors"))) > 1
-    check_fingerprint(tmp_path, before, _identity(moved, tmp_path, lora))
-    before, full = (CheckpointMeta(4, _identity(moved, tmp_path, *method)) for method in ([lora], []))
-    with torch.no_grad():
-        model.model.layers[0].mlp.up_proj.weight.mul_(1.01)
-    model.save_pretrained(moved, max_shard_size="40KB")
-    check_fingerprint(tmp_path, full, _identity(moved, tmp_path))
-    with pytest.raises(CheckpointError, match="was made with model"):
-        check_fingerprint(tmp_path, before, _identity(moved, tmp_path, lora))
+def test_a_refused_resume_names_all_changes_and_its_advice_works(config: TrainConfig, tmp_path: Path) -> None:
+    train(config)
+    changes = ["training.resume=auto", "run.seed=1", "data.truncation=drop", "optimizer.learning_rate=1e-3"]
+    with pytest.raises(CheckpointError, match=r"training\.resume=null and a new run\.dir") as caught:
+        train(config, changes)
+    assert caught.value.problem == (
+        'can\'t be resumed: data.truncation was "split" and is now "drop"; run.seed was 0 and is now 1.'
+    )
+    assert train(config, [*changes, "training.resume=null", f"run.dir={tmp_path}/new"]).steps == 1
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text(rows.read_text().replace("hello 3", "hello 4"))
+    with pytest.raises(CheckpointError, match=r"the content of data\.train \(rows\) has changed"):
+        train(config, ["training.resume=auto"])
 
 
-def test_a_new_commit_of_a_hub_model_is_refused_with_the_revision_to_set(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def main_branch(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file that names the newest commit of `me/tiny` in the Hub's cache, which has both OLD and NEW."""
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     folder = tmp_path / "models--me--tiny"
-    (folder / "refs").mkdir(parents=True)
-    identities = []
-    for commit in ("a" * 40, "b" * 40):
+    for commit in (OLD, NEW):
         shutil.copytree(tiny_model_dir, folder / "snapshots" / commit)
-        (folder / "refs" / "main").write_text(commit)
-        identities.append(_identity(Path("me/tiny"), tmp_path, "training.method=lora"))
-    with pytest.raises(CheckpointError, match=f"model.revision={'a' * 40}"):
-        check_fingerprint(tmp_path, CheckpointMeta(4, identities[0]), identities[1])
-    pinned = _identity(Path("me/tiny"), tmp_path, "training.method=lora", f"model.revision={'a' * 40}")
-    check_fingerprint(tmp_path, CheckpointMeta(4, identities[0]), pinned)
+    (folder / "refs").mkdir()
+    (folder / "refs/main").write_text(OLD)
+    return folder / "refs/main"
+
+
+def test_a_run_keeps_its_hub_commit(config: TrainConfig, main_branch: Path) -> None:
+    lora = ["model.path=me/tiny", "training.method=lora", "training.resume=auto"]
+    train(config, lora)
+    main_branch.write_text(NEW)
+    assert train(config, [*lora, "training.max_steps=2"]).steps == 2
+    assert read_attempts(Path(config.run.dir))[-1].settings["model"]["revision"] == OLD
+    with pytest.raises(CheckpointError, match=f'model.revision was "{OLD}" and is now "{NEW}"'):
+        train(config, [*lora, f"model.revision={NEW}"])
+
+
+def test_teachers_and_reward_models_keep_the_commit_of_a_named_branch(base: Path, main_branch: Path) -> None:
+    teacher = ("objective.name=online_distill", "objective.teacher=me/tiny", "objective.teacher_revision=main")
+    config = make_config(base, Path("run"), *teacher, "rollout.rewards=me/tiny", "rollout.max_tokens=8")
+    first = HubPins({})
+    first.pin_models(config)
+    main_branch.write_text(NEW)
+    for commits, expected in ((first.commits, OLD), ({}, NEW)):
+        pinned = HubPins(commits).pin_models(config)
+        assert pinned.rollout
+        assert pinned.objective.teacher_revision == pinned.rollout.rewards[0].revision == expected
 
 
 def test_a_resumed_run_takes_its_steps_with_the_new_rate(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -116,6 +116,6 @@ def test_a_resumed_sweep_must_have_the_same_configuration(settings: dict[str, An
     folder = Path(settings["dir"])
     with pytest.raises(ClusterError):
         raylm.sweep(settings, {"max_concurrent_trials": 9})
-    with pytest.raises(ConfigError, match="space: differs from the original configuration"):
+    with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
         raylm.sweep(resume=folder, overrides={"space.optimizer.learning_rate": {"choice": [1.0]}})
     assert json.loads((folder / "journal.jsonl").read_text() or "{}") == {}

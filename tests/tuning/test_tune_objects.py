@@ -175,7 +175,7 @@ def test_resuming_needs_the_same_objects_and_training_settings(tmp_path: Path) -
     (tmp_path / SWEEP_FILE).write_text(dump(load(scheduler=ASHAScheduler(grace_period=2))))
     with pytest.raises(ConfigError, match=r'does not store: .*grace_period=2.* overrides=\{"scheduler": AsyncHyper'):
         raylm.sweep(resume=tmp_path)
-    with pytest.raises(ConfigError, match=r"scheduler: differs from .*, which has AsyncHyper.*grace_period=2"):
+    with pytest.raises(ConfigError, match=r"scheduler\.object was .*grace_period=2.* is now .*grace_period=3"):
         raylm.sweep(resume=tmp_path, overrides={"scheduler": ASHAScheduler(grace_period=3)})
-    with pytest.raises(ConfigError, match="set: differs from"):
+    with pytest.raises(ConfigError, match=r"training\.max_steps was \w+ and is now 16"):
         raylm.sweep(resume=tmp_path, overrides={"training.max_steps": 16})

@@ -11,7 +11,6 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.experts.lora import find_expert_adapters, find_weight_adapters
 from raylm.models.experts.products import find_experts
-from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
@@ -58,15 +57,6 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
-
-
-def count_quantized_expert_weights(config: TrainConfig) -> int:
-    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
-    ModelError."""
-    if not config.method.quantized:
-        return 0
-    model = build_meta_model(config.model)
-    return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
 
 
 def check_compiler() -> None:

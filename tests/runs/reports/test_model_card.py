@@ -34,7 +34,7 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
         first_step=first_step,
         num_steps=config.training.max_steps,
         settings=dump_stored_settings(config),
-        fingerprint={"optimizer": config.optimizer.model_dump()},
+        fingerprint={},
         code={"training.callbacks": code},
         datasets=[DatasetRecord("rows.jsonl", 1200, "abc")],
     )
