@@ -15,6 +15,8 @@ UV := uv==0.13.9
 STAMP := $(VENV)/.ready
 DEV_STAMP := $(VENV)/.ready-dev
 CUDA_VENV := .venv-cuda
+RAY_DIR := .venv-ray
+RAY_VERSIONS := 2.58.0 2.61.0
 DOCS_VENV := website/.venv
 DOCS_STAMP := $(DOCS_VENV)/.ready
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
@@ -29,8 +31,8 @@ require_python = [ -n "$(PYTHON)" ] || { echo "Found no CPython 3.11 to 3.13 wit
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu test-cuda-build lint docs bench \
-	bench-gpu lock clean
+.PHONY: setup setup-dev flash-attn quickstart test test-integration test-slow test-gpu test-cuda-build \
+	test-ray-versions lint docs bench bench-gpu lock clean
 
 setup: $(STAMP)
 
@@ -92,6 +94,20 @@ test-cuda-build:
 	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
 	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest --suite cuda_build tests/cuda_build $(ARGS)
 
+# Each Ray is installed in its own folder, which PYTHONPATH puts ahead of the locked version.
+RAY_TESTS := tests/test_ray_versions.py \
+	'tests/e2e/test_chain.py::test_a_server_generates_what_zero_3_has_trained[cpu]' \
+	tests/tuning/test_sweep.py::test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model \
+	tests/serving/test_upgrades.py::test_an_upgrade_under_load_loses_no_request
+test-ray-versions: setup-dev $(RAY_VERSIONS:%=$(RAY_DIR)/%/.ready)
+	for version in $(RAY_VERSIONS); do echo "Testing with Ray $$version"; \
+		PYTHONPATH="$(abspath $(RAY_DIR))/$$version" RAYLM_TEST_RAY_VERSION=$$version \
+		$(PYTEST) $(RAY_TESTS) $(PARALLEL) $(ARGS) || exit 1; done
+
+$(RAY_DIR)/%/.ready: $(STAMP)
+	$(PIP_INSTALL) --upgrade --target $(@D) ray==$*
+	@touch $@
+
 lint: setup-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
@@ -139,4 +155,4 @@ lock:
 		--python-version 3.11 --output-file requirements/docs.lock
 
 clean:
-	rm -rf $(VENV) $(CUDA_VENV) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache
+	rm -rf $(VENV) $(CUDA_VENV) $(RAY_DIR) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache

@@ -21,7 +21,7 @@ spec:
           num_cpus: 4
           # num_gpus: 1
   rayClusterConfig:
-    rayVersion: 2.60.0
+    rayVersion: 2.61.0
     authOptions: {mode: token} # for Ray's ports. The API key of the server is below
     enableInTreeAutoscaling: true # starts a pod for each replica that does not fit
     autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}

@@ -15,7 +15,7 @@ spec:
   preRunningDeadlineSeconds: 1800 # do not wait longer for nodes and images
   shutdownAfterJobFinishes: true
   rayClusterSpec:
-    rayVersion: 2.60.0
+    rayVersion: 2.61.0
     authOptions: {mode: token} # KubeRay creates the token
     headGroupSpec:
       rayStartParams: {num-cpus: "0"} # no workers here

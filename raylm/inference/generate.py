@@ -229,7 +229,7 @@ def _generate_batches(
     if not use_gpu:
         environment["OMP_NUM_THREADS"] = str(config.num_cpus)
     with warnings.catch_warnings():
-        # Ray 2.60 warns that `max_restarts` will move, but has no other place for it yet. Without a limit, a row that
+        # Ray Data warns that `max_restarts` will move, but has no other place for it yet. Without a limit, a row that
         # kills its engine would do so forever.
         warnings.simplefilter("ignore", ray.util.annotations.RayDeprecationWarning)
         dataset = _build_input_dataset(config, files, result_log).map_batches(

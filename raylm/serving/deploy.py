@@ -261,7 +261,7 @@ def _connect_to_cluster(address: str | None) -> Iterator[None]:
     explicit = [name for name in (address, os.environ.get("RAY_ADDRESS")) if name not in (None, "", "auto")]
     target = explicit[0] if explicit else read_started_cluster_address()
     if not target and not ray.is_initialized():
-        remedy = "Start one: ray start --head, or set cluster_address."
+        remedy = "Start one: ray get-auth-token --generate && ray start --head, or set cluster_address."
         raise ClusterError("raylm deploy", "found no running Ray cluster.", remedy)
     with connect_to_ray(target, num_cpus=0):
         hide_serve_log()

@@ -136,7 +136,7 @@ def _is_running(process: psutil.Process) -> bool:
 def kill_group_at_exit() -> None:
     """Kills this process's group as soon as this process ends, for whatever reason. It must lead the group.
 
-    Without this, vLLM's engine would survive its replica, wait for requests forever and keep its memory. Ray 2.60 kills
+    Without this, vLLM's engine would survive its replica, wait for requests forever and keep its memory. Ray kills
     the group of a killed worker, but not if the raylet is killed too, as by `ray stop --force`.
     """
     if os.getpgrp() != os.getpid():

@@ -1,6 +1,6 @@
 """Starts Serve and its HTTP proxy: HAProxy, which forwards requests directly to the replicas, or the Python proxy.
 
-In Ray 2.60, HAProxy is enabled by environment variables of the Serve controller. `controller_options` of `serve.start`,
+HAProxy is enabled by environment variables of the Serve controller. `controller_options` of `serve.start`,
 which is documented, sets them; proxies and replicas inherit them. The environment of this process does not change.
 """
 
@@ -22,12 +22,11 @@ from raylm.serving.locks import hold_serve_lock
 from raylm.serving.status import list_applications
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.placement import can_grow, list_nodes
-from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options, shut_down_serve
+from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options
 from raylm.utils.urls import LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
-SHUTDOWN_TIMEOUT_S = 30.0
 _INTERNAL_PORTS = range(25000, 30000)
 """Ports for HAProxy's statistics and its fallback proxy, which start seconds after the choice. Until then, an outgoing
 connection could take a port from 32768 on. Ray's workers use those up to 19999, and Serve's replicas from 30000 on."""
@@ -110,7 +109,7 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
             logging_config={"enable_access_log": False},
         )
     except BaseException as error:
-        shut_down_serve(SHUTDOWN_TIMEOUT_S)
+        serve.shutdown()
         shutil.rmtree(private_folder, ignore_errors=True)
         if isinstance(error, TimeoutError):
             problem = "Ray Serve's proxy did not start in time."
@@ -138,11 +137,13 @@ def find_proxy() -> HttpProxy | None:
 
 def shut_down_if_empty() -> bool:
     """Shuts Serve down and returns True, unless an application runs on it."""
+    from ray import serve
+
     with hold_serve_lock():
         if names := list(list_applications()):
             logger.info("Ray Serve keeps running for: %s", ", ".join(names))
             return False
-        shut_down_serve(SHUTDOWN_TIMEOUT_S)
+        serve.shutdown()
         return True
 
 
@@ -191,6 +192,7 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
         **HAPROXY_TEMPLATE_ADDITIONS,
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{private_folder}/admin.sock",
+        "RAY_SERVE_HAPROXY_EXPORTER_SOCKET_PATH": f"{private_folder}/stats.sock",
         "RAY_SERVE_HAPROXY_SERVER_STATE_BASE": private_folder,
         "RAY_SERVE_HAPROXY_SERVER_STATE_FILE": f"{private_folder}/server-state",
         # HAProxy starts a new process whenever the list of replicas changes. The old process has this many seconds to

@@ -1,7 +1,7 @@
 """One replica: vLLM's AsyncLLM and vLLM's ASGI app in one process.
 
 The proxy sends requests directly to vLLM's routes, so every route, parser and error is vLLM's. The only interface to
-Serve is the method `__serve_build_asgi_app__`, which Ray Serve 2.60 calls after the constructor (documented at
+Serve is the method `__serve_build_asgi_app__`, which Ray Serve calls after the constructor (documented at
 `serve.ingress`). application.py deploys the class.
 """
 

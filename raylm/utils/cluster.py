@@ -10,19 +10,13 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import format_count
-from raylm.utils.ray_internals import (
-    fetch_session_name,
-    has_started_ray,
-    hide_authentication_log,
-    init_local_ray,
-    keep_sigterm_handler,
-    list_local_clusters,
-)
+from raylm.utils.ray_internals import fetch_session_name, has_started_ray, keep_sigterm_handler, list_local_clusters
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -174,8 +168,7 @@ def _terminate() -> NoReturn:
 
 
 def has_died(gcs_address: str) -> bool:
-    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM (Ray 2.60). Its process may
-    still exist."""
+    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM. Its process may still exist."""
     host, _, port = gcs_address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
@@ -287,8 +280,9 @@ def _make_connection_error(address: str, error: BaseException) -> ClusterError:
         if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
             return ClusterTokenError(
                 f"Ray cluster {address}",
-                "asks for a token, and this process has none or a wrong one.",
-                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token.",
+                "token authentication failed.",
+                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token. "
+                "If the cluster has no token, set RAY_AUTH_MODE=disabled.",
             )
         cause = cause.__cause__ or cause.__context__
     problem = " ".join(str(error).split()[:30]).rstrip(".")
@@ -335,14 +329,21 @@ def is_on_cluster() -> bool:
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
-    temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
+    temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
     num_gpus = count_usable_gpus()
     if not num_gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") != "":
         logger.warning("PyTorch can't use this machine's GPUs, so raylm uses its CPUs (see docs/installation.md).")
     for attempt in (1, 2):
         try:
-            with keep_sigterm_handler():
-                init_local_ray(num_cpus=num_cpus, num_gpus=num_gpus, temp_dir=temp_dir)
+            with keep_sigterm_handler(), _keep_token_private(), _set_variables({"RAY_TMPDIR": temp_dir}):
+                ray.init(
+                    address="local",
+                    num_cpus=num_cpus,
+                    num_gpus=num_gpus,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.WARNING,
+                )
             return
         except Exception as error:  # Ray raises a bare Exception here
             ray.shutdown()
@@ -352,22 +353,38 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
             logger.warning("The local Ray did not start in time, retrying: %s", error)
 
 
+@contextmanager
+def _keep_token_private() -> Iterator[None]:
+    """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
+    folder = Path(os.path.expanduser("~/.ray"))
+    with suppress(OSError):  # a read-only home, where Ray can't create a token either
+        folder.mkdir(exist_ok=True)
+        folder.chmod(0o700)
+    yield
+    with suppress(OSError):
+        (folder / "auth_token").chmod(0o600)
+
+
 def quiet_ray() -> None:
     """Hides log lines of Ray, such as one for each execution of a dataset."""
     import ray.data  # noqa: F401  (the import sets its log level)
 
-    hide_authentication_log()
     for name in ("ray.data", "ray.train", "ray.tune"):
         logging.getLogger(name).setLevel(logging.ERROR)
 
 
-@contextmanager
-def set_default_variables(values: Mapping[str, str]) -> Iterator[None]:
+def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
     """Sets environment variables within the block, except those that are already set."""
-    added = [name for name in values if name not in os.environ]
-    os.environ.update({name: values[name] for name in added})
+    return _set_variables({name: value for name, value in values.items() if name not in os.environ})
+
+
+@contextmanager
+def _set_variables(values: Mapping[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
     try:
         yield
     finally:
-        for name in added:
+        for name in values:
             os.environ.pop(name, None)
+        os.environ.update(previous)

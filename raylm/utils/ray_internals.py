@@ -1,4 +1,4 @@
-"""All uses of Ray's private interfaces, each with its reason. They are written for Ray 2.60.
+"""All uses of Ray's private interfaces, each with its reason. They work on every supported Ray version.
 
 Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if another file uses a private part of Ray.
 Ray is imported in the functions, so importing this module takes no time.
@@ -6,15 +6,12 @@ Ray is imported in the functions, so importing this module takes no time.
 
 import inspect
 import json
-import logging
 import signal
 import threading
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -67,21 +64,6 @@ def has_started_ray() -> bool:
     return bool(worker._global_node and worker._global_node.is_head())
 
 
-def init_local_ray(*, num_cpus: int, num_gpus: int, temp_dir: str) -> None:
-    """Starts a local Ray without a dashboard. Only a private argument sets the folder of its sockets for one call."""
-    import ray
-
-    ray.init(
-        address="local",
-        num_cpus=num_cpus,
-        num_gpus=num_gpus,
-        include_dashboard=False,
-        log_to_driver=False,
-        logging_level=logging.WARNING,
-        _temp_dir=temp_dir,
-    )
-
-
 @contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
     """Restores the handler of SIGTERM after `ray.init` has connected. If there was none, Ray's Python handler stays,
@@ -119,11 +101,6 @@ def keep_sigterm_handler() -> Iterator[None]:
     finally:
         worker.connect = connect
         services.ConsolePopen = popen
-
-
-def hide_authentication_log() -> None:
-    """Hides Ray's warnings about token authentication. Their logger has the name of a private module."""
-    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
 
 
 def read_started_cluster_address() -> str | None:
@@ -409,39 +386,14 @@ def list_route_prefixes() -> dict[str, str | None]:
     return {name: details["route_prefix"] for name, details in client.get_serve_details()["applications"].items()}
 
 
-def find_serve_logs() -> Path:
-    """Returns the folder with the logs of Serve's replicas on this node, which has no public name."""
-    from ray.serve._private.logging_utils import get_serve_logs_dir
-
-    return Path(get_serve_logs_dir())
-
-
-def shut_down_serve(timeout_s: float) -> None:
-    """Shuts Serve down without an error message on the terminal.
-
-    `serve.shutdown` waits for a reply of the controller, which is killed before it can reply, and Ray prints that as an
-    error. So this function first asks the controller to shut down without waiting for it.
-    """
-    import ray
-    from ray import serve
-    from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
-
-    client = _find_serve_client()
-    if client is not None:
-        with suppress(ray.exceptions.RayActorError):  # it may exit before it replies
-            ray.get(client._controller.graceful_shutdown.remote(wait=False))
-    controller = {"name": SERVE_CONTROLLER_NAME, "namespace": SERVE_NAMESPACE}
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline and controller in ray.util.list_named_actors(all_namespaces=True):
-        time.sleep(0.1)
-    serve.shutdown()  # closes the connection, and kills a controller that still runs
-
-
 def _find_serve_client() -> "ServeControllerClient | None":
     from ray.serve.context import _check_cached_client_alive, _get_global_client
 
     _check_cached_client_alive()  # forgets a dead controller
     return _get_global_client(raise_if_no_controller_running=False)
+
+
+# Ray Data
 
 
 def copy_with_own_context(dataset: "Dataset") -> "Dataset":

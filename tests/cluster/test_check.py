@@ -19,7 +19,7 @@ REPORT = {
     "tmp_used": 0.5,
     "shm": 8 * GIB,
     "interface": "eth0",
-    "versions": {"python": "3.11.9", "ray": "2.60.0", "torch": "2.13.0"},
+    "versions": {"python": "3.11.9", "ray": "2.61.0", "torch": "2.13.0"},
     "gpus": ["NVIDIA L4, 580.65", "NVIDIA L4, 580.65"],
     "cuda": "13.0",
     "cuda_works": True,

@@ -11,6 +11,7 @@ from typing import Any
 import httpx
 import psutil
 import pytest
+import ray
 import torch
 import yaml
 from openai import OpenAI
@@ -104,7 +105,8 @@ def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Pat
             assert len(own) < len(default)
             assert own == encode_prompt(client, developer="hello", user="hello")
         processes = psutil.Process(server.pid).children(recursive=True)
-        for name in ("ray::ServeReplica", "VLLM::EngineCore"):
+        raylet = f"{Path(ray.__file__).parent}/core/src/ray/raylet/raylet"  # commands must use the Ray under test
+        for name in (raylet, "ray::ServeReplica", "VLLM::EngineCore"):
             assert any(name in command_line(process) for process in processes), name
     finally:
         server.send_signal(signal.SIGINT)

@@ -343,6 +343,6 @@ def test_a_command_without_the_token_says_what_to_set(
     done = subprocess.run(command, capture_output=True, text=True, env=environment)
     assert done.returncode == 2, done.stderr
     message = done.stderr.splitlines()[-1]
-    assert message.startswith(f"error: Ray cluster {job_cluster.address}: asks for a token")
+    assert message.startswith(f"error: Ray cluster {job_cluster.address}: token authentication failed")
     assert "RAY_AUTH_MODE=token" in message
     assert "RAY_AUTH_TOKEN" in message

@@ -87,10 +87,11 @@ def exported_metrics() -> list[Any]:
     """Prometheus samples of all processes on this node, from the agent of the Ray that this process is connected to."""
     import ray
     from prometheus_client.parser import text_string_to_metric_families
+    from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     [node] = ray.nodes()
     url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
-    text = httpx.get(url, timeout=60, **PLAIN).text
+    text = httpx.get(url, headers=get_auth_headers_if_auth_enabled({}), timeout=60, **PLAIN).raise_for_status().text
     return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
 
 

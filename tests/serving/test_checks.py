@@ -265,6 +265,14 @@ def test_each_haproxy_has_its_own_folder_and_ports() -> None:
     assert not internal_ports(without_haproxy)
 
 
+def test_haproxy_has_no_file_in_the_folder_that_all_users_share() -> None:
+    from ray.serve._private import constants
+
+    shared = {name for name, value in vars(constants).items() if str(value).startswith("/tmp/haproxy-serve")}
+    environment = make_controller_environment("haproxy", "/tmp/a", port=8000)
+    assert shared - environment.keys() == {"RAY_SERVE_HAPROXY_METRICS_SOCKET_PATH"}  # these metrics are turned off
+
+
 def test_haproxy_gets_neither_a_port_in_use_nor_that_of_its_server(monkeypatch: pytest.MonkeyPatch) -> None:
     taken, own, *free = (free_port() for _ in range(6))
     with socket.create_server(("127.0.0.1", taken)):

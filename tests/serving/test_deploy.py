@@ -40,7 +40,7 @@ def test_without_a_cluster_the_error_says_how_to_start_one(
     environment |= {"RAY_TMPDIR": str(tmp_path)}
     done = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=120)
     assert done.returncode == 2
-    assert "found no running Ray cluster. Start one: ray start --head" in done.stderr
+    assert "found no running Ray cluster. Start one: ray get-auth-token --generate && ray start --head" in done.stderr
 
 
 def test_the_cluster_of_ray_start_is_found_by_its_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

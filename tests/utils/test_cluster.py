@@ -1,15 +1,24 @@
 """A local Ray that ends before its session."""
 
+import os
 import re
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
-from raylm.utils.cluster import _make_connection_error, check_address, connect_to_ray
+from raylm.utils.cluster import (
+    _keep_token_private,
+    _make_connection_error,
+    _set_variables,
+    check_address,
+    connect_to_ray,
+    set_default_variables,
+)
 
 PROGRAM = """
 import os
@@ -90,3 +99,30 @@ def test_an_address_that_is_not_used_is_reported(
     """As after `ray.data.read_parquet`, which starts a Ray if there is none."""
     with connect_to_ray(address, num_cpus=1):
         assert ("the cluster at 10.0.0.1:6379 is not used" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_other_users_can_never_read_a_new_token(
+    has_folder: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    token = tmp_path / ".ray/auth_token"
+    if has_folder:
+        token.parent.mkdir(mode=0o755)
+    with _keep_token_private():
+        token.touch(mode=0o644)
+        assert token.parent.stat().st_mode & 0o777 == 0o700
+    assert token.stat().st_mode & 0o777 == 0o600
+
+
+def test_protecting_the_token_needs_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "missing"))
+    with _keep_token_private():
+        assert not list(tmp_path.iterdir())
+
+
+def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_TMPDIR", "long")
+    with _set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
+        assert (os.environ["RAY_TMPDIR"], os.environ["RAYLM_NEW"]) == ("short", "1")
+    assert (os.environ["RAY_TMPDIR"], os.environ.get("RAYLM_NEW")) == ("long", None)

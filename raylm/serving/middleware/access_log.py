@@ -14,8 +14,6 @@ from typing import Any
 
 import msgspec
 
-from raylm.utils.ray_internals import find_serve_logs
-
 logger = logging.getLogger("ray.serve")  # the replica's log
 
 MAX_FILE_BYTES = 100 * 2**20
@@ -78,9 +76,12 @@ def log_request(fields: Mapping[str, Any]) -> None:
 
 def open_replica_access_log() -> None:
     """Sends the access log of a Serve replica to `logs/serve/access_APP_DEPLOYMENT_REPLICA.log` of Ray's session."""
+    import ray
     from ray import serve
 
+    context = ray.get_runtime_context()
+    folder = Path(context.get_temp_dir(), context.get_session_name(), "logs", "serve")
     replica = serve.get_replica_context()
-    file = find_serve_logs() / f"access_{replica.app_name}_{replica.deployment}_{replica.replica_tag}.log"
+    file = folder / f"access_{replica.app_name}_{replica.deployment}_{replica.replica_tag}.log"
     file.parent.mkdir(parents=True, exist_ok=True)
     open_access_log(file)

@@ -145,7 +145,7 @@ def _export_on_cluster(
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
-            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray 2.60 can abort this process
+            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray can abort this process
             # if a task is canceled just as it completes.
             ray.cancel(task, force=True)
             raise
