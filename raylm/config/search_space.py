@@ -1,7 +1,7 @@
 """The search space of a sweep: the values that each hyperparameter can have.
 
 Distributions of Ray Tune, such as `tune.loguniform`, are translated when the configuration is validated. So the files
-of a sweep stay YAML, and the command line can resume it.
+of a sweep stay YAML, and the command line can resume it. Random values come from Tune's own distributions.
 """
 
 import math
@@ -17,13 +17,12 @@ from raylm.config.train import TrainConfig
 if TYPE_CHECKING:
     from ray.tune.search.sample import Domain
 
-KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "normal", "grid_search", "suggested")
+KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "suggested")
 """Kinds of dimensions. Each dimension has exactly one."""
 _LOGARITHMIC = ("loguniform", "log_integers")
 _TUNE_KINDS = {
     ("Float", "Uniform"): "uniform",
     ("Float", "LogUniform"): "loguniform",
-    ("Float", "Normal"): "normal",
     ("Integer", "Uniform"): "integers",
     ("Integer", "LogUniform"): "log_integers",
     ("Categorical", "Uniform"): "choice",
@@ -44,6 +43,13 @@ def contains_distribution(value: object) -> bool:
     if isinstance(value, list | tuple):
         return any(map(contains_distribution, value))
     return "Domain" in list_tune_classes(value)
+
+
+def contains_grid_search(space: object) -> bool:
+    """Returns whether a search space that hasn't been validated yet uses `tune.grid_search`."""
+    if not isinstance(space, dict):
+        return False
+    return any(str(key).endswith("grid_search") or contains_grid_search(value) for key, value in space.items())
 
 
 def convert_to_builtins(value: Any) -> Any:
@@ -100,11 +106,11 @@ DottedSettings = Annotated[dict[str, Any], BeforeValidator(_flatten_mapping), Af
 
 
 class DimensionConfig(BaseConfig):
-    """The values of one setting. Set exactly one of choice, uniform, loguniform, integers, log_integers, normal,
-    grid_search and suggested."""
+    """The values of one setting. Set exactly one of choice, uniform, loguniform, integers, log_integers and
+    suggested."""
 
     choice: Values = None
-    """List of values to choose from."""
+    """List of values to choose from. A grid search tries all of them."""
     uniform: Range | None = None
     """[low, high]: uniform distribution."""
     loguniform: Range | None = None
@@ -113,14 +119,10 @@ class DimensionConfig(BaseConfig):
     """[low, high]: uniform over integers, both ends included."""
     log_integers: IntegerRange | None = None
     """[low, high]: integers with a uniform distribution of the logarithm, both ends included."""
-    normal: tuple[float, Annotated[float, Field(gt=0)]] | None = None
-    """[mean, standard deviation]: normal distribution. Not for `grid` and `optuna`."""
-    grid_search: Values = None
-    """List of values that are all tried, also by a random search. Not for `optuna`."""
     suggested: Literal[True] | None = None
     """Use the range that raylm suggests for the chosen optimizer and method. Only for `optimizer.learning_rate`."""
     multiple_of: Annotated[float, Field(gt=0)] | None = None
-    """Use only multiples of this number, for a range or `normal`. The ends of a range must be multiples too."""
+    """Use only multiples of this number. The range's ends must be multiples too."""
     points: Annotated[int, Field(ge=2)] | None = None
     """Number of values that a grid search takes from a range, ends included."""
     when: DottedSettings = {}
@@ -145,9 +147,9 @@ class DimensionConfig(BaseConfig):
 
     @model_validator(mode="after")
     def check_values(self) -> Self:
-        if self.values == ():
+        if self.choice == ():
             raise ValueError(f"{self.kind} has no values. Add some, or remove the key")
-        values = self.values or ()
+        values = self.choice or ()
         for position, value in enumerate(values):
             if any(type(value) is type(other) and value == other for other in values[:position]):
                 raise ValueError(f"{self.kind}: {value!r} is listed twice. Remove one of them")
@@ -157,7 +159,7 @@ class DimensionConfig(BaseConfig):
     def check_multiples(self) -> Self:
         if self.multiple_of is None:
             return self
-        if self.values is not None or self.suggested:
+        if self.choice is not None or self.suggested:
             raise ValueError(f"multiple_of is not for {self.kind}. Remove it")
         if self.is_integer and not self.multiple_of.is_integer():
             raise ValueError(f"{self.kind} needs an integer as multiple_of, not {self.multiple_of:g}")
@@ -180,20 +182,11 @@ class DimensionConfig(BaseConfig):
     @property
     def is_range(self) -> bool:
         """Whether the dimension is a range of numbers."""
-        return self.values is None and self.normal is None
-
-    @property
-    def values(self) -> tuple[Any, ...] | None:
-        """The values of `choice` or `grid_search`; None for other kinds."""
-        return self.grid_search if self.choice is None else self.choice
+        return self.choice is None
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """Lower and upper end of a range. Not for `suggested`. For `normal`, which has no ends, the values that are
-        checked before a sweep starts: two standard deviations from the mean."""
-        if self.normal:
-            mean, deviation = self.normal
-            return self.quantize(mean - 2 * deviation), self.quantize(mean + 2 * deviation)
+        """Lower and upper end of a range. Not for `suggested`."""
         low, high = getattr(self, self.kind)
         return low, high
 
@@ -214,6 +207,22 @@ class DimensionConfig(BaseConfig):
         return round(value) if self.is_integer else value
 
 
+def build_distribution(dimension: DimensionConfig) -> "Domain":
+    """Returns Ray Tune's distribution for a dimension, which must not be `suggested`."""
+    from ray.tune.search.sample import Categorical, Float, Integer
+
+    if dimension.choice:
+        return Categorical(dimension.choice).uniform()
+    unit = dimension.multiple_of
+    low, high = dimension.bounds
+    numbers: Float | Integer = Float(low, high)
+    if dimension.is_integer:
+        unit = int(unit) if unit and unit > 1 else None
+        numbers = Integer(low, high if unit else high + 1)  # Tune includes the upper end only for multiples
+    domain = numbers.loguniform() if dimension.is_logarithmic else numbers.uniform()
+    return domain.quantized(unit) if unit else domain
+
+
 def _translate_distribution(domain: "Domain") -> dict[str, Any]:
     """Returns the dimension whose random values have the same distribution as those of Ray Tune."""
     from ray.tune.search import sample
@@ -226,23 +235,21 @@ def _translate_distribution(domain: "Domain") -> dict[str, Any]:
     kind = _TUNE_KINDS.get((type(domain).__name__, str(sampler)))
     if kind is None or type(sampler).__module__ != sample.__name__:
         raise ValueError(
-            "tune.sample_from and custom distributions are not supported, because a sweep must check and store its "
-            f"space. Use tune.choice or a range. {_USE_CONDITIONS}"
+            "tune.sample_from and normal or custom distributions are not supported, because a sweep checks its space's "
+            f"bounds before it starts. Use tune.choice or a range. {_USE_CONDITIONS}"
         )
     if isinstance(domain, sample.Categorical):
         return {kind: domain.categories}
     assert isinstance(domain, sample.Float | sample.Integer)
     ends = [domain.lower, domain.upper]
-    if isinstance(sampler, sample.Normal):
-        ends = [sampler.mean, sampler.sd]
-    elif isinstance(domain, sample.Integer) and multiple_of in (None, 1):
+    if isinstance(domain, sample.Integer) and multiple_of in (None, 1):
         ends = [domain.lower, domain.upper - 1]
     elif isinstance(domain, sample.Integer):  # Tune includes the upper end only here
         ends = [math.ceil(domain.lower / multiple_of) * multiple_of, domain.upper // multiple_of * multiple_of]
     low, high = convert_to_builtins(ends)
-    if kind != "normal" and low > high:
+    if low > high:
         raise ValueError(f"the distribution between {domain.lower:g} and {domain.upper:g} has no values. Widen it")
-    if kind != "normal" and low == high:
+    if low == high:
         return {"choice": [low]}
     if multiple_of is None:
         return {kind: [low, high]}
@@ -268,13 +275,15 @@ def _list_alternatives(value: Any) -> list[Any]:
 
 def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:
     """Returns the space by dotted key. As in Ray Tune, a distribution can also be an item of a mapping, such as
-    `optimizer.kwargs`, and a `grid_search` can list whole sections."""
+    `optimizer.kwargs`, and a `tune.grid_search`, which becomes a `choice`, can list whole sections."""
     if not isinstance(space, dict):
         return space
     flat: dict[str, Any] = {}
     for key, value in flatten_overrides(space).items():
         if key.endswith(".grid_search"):
-            flat[key.removesuffix(".grid_search")] = {"grid_search": value}
+            flat[key.removesuffix(".grid_search")] = {"choice": value}
+        elif isinstance(value, dict) and value.keys() == {"grid_search"}:
+            flat[key] = {"choice": value["grid_search"]}
         elif isinstance(value, dict) and value.keys().isdisjoint(KINDS) and contains_distribution(value):
             flat |= _flatten_space({f"{key}.{name}": item for name, item in value.items()})
         else:

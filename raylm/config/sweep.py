@@ -9,6 +9,7 @@ from pydantic import (
     BeforeValidator,
     Field,
     GetPydanticSchema,
+    ModelWrapValidatorHandler,
     SerializationInfo,
     SerializerFunctionWrapHandler,
     ValidationInfo,
@@ -26,6 +27,7 @@ from raylm.config.search_space import (
     DottedSettings,
     Space,
     contains_distribution,
+    contains_grid_search,
     convert_to_builtins,
     flatten_overrides,
     list_tune_classes,
@@ -152,7 +154,7 @@ class BudgetConfig(BaseConfig):
     """Limits for all trials together. The sweep ends when it reaches the first one."""
 
     trials: Annotated[int, Field(ge=1)] | None = None
-    """Number of trials. Default for a grid search, or a space with `grid_search`: all combinations."""
+    """Number of trials. Default for a grid search: all combinations."""
     time_s: Annotated[float, Field(gt=0)] | None = None
     """Wall time in seconds. The time before a sweep is resumed counts too."""
     tokens: Annotated[int, Field(ge=1)] | None = None
@@ -243,10 +245,17 @@ class SweepConfig(BaseConfig):
             return dump(value)
         return {"object": value.description} if info.mode_is_json() else value
 
-    @property
-    def grid_keys(self) -> list[str]:
-        """Keys of the space whose dimension is a `grid_search`."""
-        return [key for key, alternatives in self.space.items() if any(one.grid_search for one in alternatives)]
+    @model_validator(mode="wrap")
+    @classmethod
+    def accept_grid_search(cls, values: object, validate: ModelWrapValidatorHandler[Self]) -> Self:
+        if not isinstance(values, dict) or not contains_grid_search(values.get("space")):
+            return validate(values)
+        config = validate({"search": "grid", **values})
+        if config.search.name != "grid":
+            raise ValueError(
+                f"tune.grid_search doesn't work with {config.search.name}. Use tune.choice, or search=grid"
+            )
+        return config
 
     @model_validator(mode="after")
     def check_fixed_settings(self) -> Self:
@@ -257,21 +266,8 @@ class SweepConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
-    def check_kinds(self) -> Self:
-        for key, alternatives in self.space.items():
-            kinds = {dimension.kind for dimension in alternatives}
-            if "normal" in kinds and self.search.name in ("grid", "optuna"):
-                raise ValueError(f"space.{key}: search.name={self.search.name} does not support normal. Use a range")
-            if "grid_search" in kinds and self.search.name == "optuna":
-                raise ValueError(f"space.{key}: search.name=optuna does not support grid_search. Use choice")
-            if "grid_search" in kinds and any(dimension.when for dimension in alternatives):
-                raise ValueError(f"space.{key}: grid_search excludes `when`. Use choice, and search.name=grid")
-        return self
-
-    @model_validator(mode="after")
     def check_budget(self) -> Self:
-        has_grid = self.search.name == "grid" or (self.search.name == "random" and self.grid_keys)
-        if not has_grid and self.budget == BudgetConfig():
+        if self.search.name != "grid" and self.budget == BudgetConfig():
             raise ValueError(f"search.name={self.search.name} needs a limit. Set budget.trials, time_s or tokens")
         return self
 

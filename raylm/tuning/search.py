@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from pydantic import JsonValue
 
 from raylm.config.search_space import DimensionConfig
-from raylm.config.sweep import BudgetConfig, TuneObject
+from raylm.config.sweep import TuneObject
 from raylm.tuning.journal import SweepState, Trial
-from raylm.tuning.space import Settings, build_grid, build_point, sample_point
+from raylm.tuning.space import Settings, build_point, sample_point
 from raylm.tuning.trial_configs import TrialConfigs
 
 if TYPE_CHECKING:
@@ -33,28 +33,21 @@ class Search:
         self._config = config
         self._base = trial_configs.base_settings
         self._tune_search: TuneSearch | None = None
-        self._points: list[Settings] = [{}]
-        """All points of a grid search; for a random search, all combinations of its `grid_search` dimensions."""
-        self._max_trials: int | None = None
+        self._grid: list[Settings] = []
         if isinstance(config.search, TuneObject):
             from raylm.tuning import tune_searcher
 
             self._tune_search = tune_searcher.TuneSearch(config.search, trial_configs)
         elif config.search.name == "grid":
-            self._points = trial_configs.build_grid()
-            self._max_trials = len(self._points)
-        elif config.grid_keys:
-            self._points = build_grid({key: config.space[key] for key in config.grid_keys}, self._base)
-            if config.budget == BudgetConfig() or len(config.grid_keys) == len(config.space):
-                self._max_trials = len(self._points)
+            self._grid = trial_configs.build_grid()
         if config.scheduler.name != "none":
             # Schedulers compare a trial with earlier ones. They would never stop one if the trials got better in order.
-            random.Random(config.seed).shuffle(self._points)
+            random.Random(config.seed).shuffle(self._grid)
 
     @property
     def num_trials(self) -> int | None:
         """Number of trials. None if it depends on time or tokens."""
-        max_trials = self._tune_search.max_trials if self._tune_search else self._max_trials
+        max_trials = self._tune_search.max_trials if self._tune_search else (len(self._grid) or None)
         return min((limit for limit in (self._config.budget.trials, max_trials) if limit is not None), default=None)
 
     def suggest(self, number: int, state: SweepState) -> Settings | None:
@@ -62,14 +55,10 @@ class Search:
         running trials. state: trials with smaller numbers."""
         if self._tune_search:
             return self._tune_search.suggest(number, state)
-        if self._max_trials is not None and number >= self._max_trials:
-            return None
-        point = self._points[number % len(self._points)]
         if self._config.search.name == "grid":
-            return point
+            return self._grid[number] if number < len(self._grid) else None
         if self._config.search.name == "random":
-            space = self._config.space | {key: (DimensionConfig(choice=(value,)),) for key, value in point.items()}
-            return sample_point(space, self._base, random.Random(f"{self._config.seed}:{number}"))
+            return sample_point(self._config.space, self._base, random.Random(f"{self._config.seed}:{number}"))
         return self._suggest_with_tpe(number, state)
 
     def _suggest_with_tpe(self, number: int, state: SweepState) -> Settings:

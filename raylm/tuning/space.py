@@ -1,6 +1,5 @@
 """Points of a sweep's search space: hyperparameters by dotted key. A dimension can depend on other settings."""
 
-import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -8,7 +7,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.objective import OBJECTIVES
-from raylm.config.search_space import DimensionConfig
+from raylm.config.search_space import DimensionConfig, build_distribution
 from raylm.config.train import get_default_learning_rate
 from raylm.config.trainer import BASE_LEARNING_RATE, METHODS
 from raylm.errors import ConfigError
@@ -86,26 +85,13 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
     """Returns a random point. edges: only uses the ends of ranges."""
 
     def choose(key: str, dimension: DimensionConfig) -> JsonValue:
-        if dimension.values is not None:
-            return rng.choice(dimension.values)
+        if dimension.choice is not None:
+            return rng.choice(dimension.choice)
         if edges:
             return rng.choice(dimension.bounds)
-        if dimension.normal:
-            return dimension.quantize(float(f"{rng.gauss(*dimension.normal):.6g}"))
-        if dimension.is_integer:
-            return _sample_integer(dimension, rng)
-        return _interpolate(dimension, rng.random())
+        return _round(dimension, build_distribution(dimension).sample(random_state=rng.getrandbits(64)))
 
     return build_point(space, base, choose)
-
-
-def _sample_integer(dimension: DimensionConfig, rng: random.Random) -> int:
-    """Returns a random integer with the distribution of Ray Tune's `qrandint` or `qlograndint`."""
-    unit = int(dimension.multiple_of or 1)
-    low, high = (int(end) // unit for end in dimension.bounds)
-    if dimension.is_logarithmic:
-        return unit * min(math.floor(low * ((high + 1) / low) ** rng.random()), high)
-    return unit * rng.randint(low, high)
 
 
 def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
@@ -127,17 +113,24 @@ def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
 
 
 def _list_grid_values(dimension: DimensionConfig) -> Sequence[JsonValue]:
-    if dimension.values is not None:
-        return dimension.values
+    if dimension.choice is not None:
+        return dimension.choice
     count = dimension.points or 2
     return list(dict.fromkeys(_interpolate(dimension, number / (count - 1)) for number in range(count)))
 
 
 def _interpolate(dimension: DimensionConfig, fraction: float) -> float | int:
-    """Returns the value at a fraction of a range, on the scale of the dimension, with six significant digits."""
+    """Returns the value at a fraction of a range, on the scale of the dimension."""
     low, high = dimension.bounds
     value = low * (high / low) ** fraction if dimension.is_logarithmic else low + fraction * (high - low)
-    value = min(max(float(f"{value:.6g}"), low), high)
+    return _round(dimension, value)
+
+
+def _round(dimension: DimensionConfig, value: float) -> float | int:
+    """Returns the nearest value that a range allows. Floats keep six significant digits."""
+    low, high = dimension.bounds
+    if not dimension.is_integer:
+        value = min(max(float(f"{value:.6g}"), low), high)
     return dimension.quantize(value)
 
 

@@ -11,12 +11,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ray import tune
 from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher
-from ray.tune.search.sample import Domain, Float, Integer
 from ray.tune.search.variant_generator import generate_variants
 
-from raylm.config.search_space import DimensionConfig, convert_to_builtins
+from raylm.config.search_space import build_distribution, convert_to_builtins
 from raylm.config.sweep import TuneObject
 from raylm.errors import ConfigError
 from raylm.tuning.journal import ENDED, SweepState, Trial, read_journal
@@ -123,9 +121,7 @@ class _VariantSearcher(Searcher):
 
     def _generate(self, space: dict[str, Any]) -> Iterator[Settings]:
         for point in itertools.chain(self._arguments["points_to_evaluate"], itertools.repeat({})):
-            for _, variant in generate_variants(
-                space | point, self._arguments["constant_grid_search"], self._arguments["random_state"]
-            ):
+            for _, variant in generate_variants(space | point, random_state=self._arguments["random_state"]):
                 yield variant
 
     def suggest(self, trial_id: str) -> Settings:
@@ -202,24 +198,5 @@ def _build_tune_space(trial_configs: TrialConfigs) -> dict[str, Any]:
                 "Remove `when` and `suggested`, or set search=optuna.",
             )
         if dimension := find_active_dimension(alternatives, trial_configs.base_settings):
-            distributions[key] = _build_distribution(dimension)
+            distributions[key] = build_distribution(dimension)
     return distributions
-
-
-def _build_distribution(dimension: DimensionConfig) -> Domain | Mapping[str, Any]:
-    if dimension.grid_search:
-        return tune.grid_search(list(dimension.grid_search))
-    if dimension.choice:
-        return tune.choice(dimension.choice)
-    unit = dimension.multiple_of
-    low, high = dimension.bounds
-    if dimension.normal:
-        domain = tune.randn(*dimension.normal)
-    elif dimension.is_integer:
-        unit = int(unit) if unit and unit > 1 else None
-        integers = Integer(low, high if unit else high + 1)  # Tune includes the upper end only for multiples
-        domain = integers.loguniform() if dimension.is_logarithmic else integers.uniform()
-    else:
-        numbers = Float(low, high)
-        domain = numbers.loguniform() if dimension.is_logarithmic else numbers.uniform()
-    return domain.quantized(unit) if unit else domain

@@ -39,8 +39,6 @@ def dump(config: SweepConfig) -> str:
     [
         (tune.uniform(-1, 3), False),
         (tune.loguniform(1e-5, 1e-1), False),
-        (tune.randn(2, 3), False),
-        (tune.qrandn(0.1, 3, 0.5), False),
         (tune.quniform(0.1, 0.4, 0.1), True),
         (tune.qloguniform(0.25, 1, 0.25), True),
         (tune.randint(-1, 3), True),
@@ -67,27 +65,21 @@ def test_random_values_have_the_distribution_of_ray_tune(distribution: Any, is_d
 
 def test_a_space_can_be_nested_as_in_ray_tune() -> None:
     nested = {
-        "optimizer": {"learning_rate": tune.uniform(0, 1), "kwargs": {"beta": tune.grid_search(range(2))}},
+        "optimizer": {"learning_rate": tune.choice([0, 1]), "kwargs": {"beta": tune.grid_search(range(2))}},
         "lora": tune.grid_search([{"rank": 4}]),
     }
     assert yaml.safe_load(dump(load(space=nested)))["space"] == {
-        RATE: [{"uniform": [0, 1]}],
-        "optimizer.kwargs.beta": [{"grid_search": [0, 1]}],
-        "lora": [{"grid_search": [{"rank": 4}]}],
+        RATE: [{"choice": [0, 1]}],
+        "optimizer.kwargs.beta": [{"choice": [0, 1]}],
+        "lora": [{"choice": [{"rank": 4}]}],
     }
 
 
-def test_a_random_search_tries_each_combination_of_grid_values(tmp_path: Path) -> None:
-    grid = {"run.seed": tune.grid_search([1, 2]), "optimizer.name": tune.grid_search(["adamw", "lion"])}
-    space = {**grid, RATE: tune.uniform(0.1, 1)}
-    assert Search(make_trial_configs(tmp_path, space=space, budget={"trials": None})).num_trials == 4
-    assert Search(make_trial_configs(tmp_path, space=grid)).num_trials == 4
-    search = Search(make_trial_configs(tmp_path, space=space))
-    assert search.num_trials == 30
-    points = [search.suggest(number, SweepState()) or {} for number in range(8)]
-    combinations = [(1, "adamw"), (1, "lion"), (2, "adamw"), (2, "lion")]
-    assert [(point["run.seed"], point["optimizer.name"]) for point in points] == combinations * 2
-    assert len({point[RATE] for point in points}) == 8
+@pytest.mark.parametrize(("key", "values"), [("run.seed", [1, 2]), ("lora", [{"rank": 4}, {"rank": 8}])])
+def test_grid_search_is_a_choice_in_a_grid(key: str, values: list[object]) -> None:
+    config = load(space={key: tune.grid_search(values)})
+    assert dump(config) == dump(load(space={key: tune.choice(values)}, search="grid"))
+    assert load(space={key: tune.choice(values)}).search.name == "random"
 
 
 def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
@@ -107,6 +99,10 @@ def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
         ({"space.a": tune.sample_from(lambda config: 1)}, "space.a: tune.sample_from .* alternatives with `when`"),
         ({"space.a": tune.choice([tune.uniform(0, 1), 2])}, "space.a.choice: cannot contain distributions"),
         ({"space.a": [tune.uniform(0, 1), 0.99]}, "space.a: a list cannot contain distributions"),
+        ({"space.a": tune.randn()}, "space.a: .* normal .* Use tune.choice or a range"),
+        ({"space.a": tune.grid_search([1])}, "search.name=grid needs points for a range"),
+        ({"space.a": tune.grid_search([1]), "search": "random"}, "grid_search doesn't work with random"),
+        ({"space.a": tune.grid_search([1]), "search": OptunaSearch()}, "grid_search doesn't work with OptunaSearch"),
         ({"space.a": tune.randint(3, 3)}, "between 3 and 3 has no values"),
         ({f"set.{RATE}": tune.uniform(0, 1)}, f"belongs to the search space. Set space.{RATE}"),
         ({"base.run.seed": tune.grid_search([1])}, "belongs to the search space. Set space.run.seed"),
@@ -122,7 +118,7 @@ def test_what_cannot_be_translated_is_refused(overrides: dict[str, Any], message
 def test_datasets_of_a_space_are_paths() -> None:
     with pytest.raises(ConfigError, match="a search space cannot have objects as datasets"):
         raylm.sweep(SWEEP, {"space.data.train": tune.choice(["a.jsonl", [{"text": "a row"}]])})
-    for paths in (tune.choice(["a.jsonl"]), [tune.grid_search(["a.jsonl"])]):
+    for paths in (tune.choice(["a.jsonl"]), [{"choice": ["a.jsonl"]}]):
         assert not load_with_objects(SweepConfig, SWEEP, {"space.data.train": paths}).objects
 
 

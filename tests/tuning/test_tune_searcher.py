@@ -105,14 +105,12 @@ def test_a_searcher_that_cannot_learn_earlier_results_is_not_resumed(tmp_path: P
         Search(make_trial_configs(tmp_path, search=ListSearcher([{RATE: 0.2}])))
 
 
-def test_a_variant_generator_has_its_points_grid_and_seed(tmp_path: Path) -> None:
+def test_a_variant_generator_has_its_points_and_seed(tmp_path: Path) -> None:
     rates = tune.loguniform(1e-5, 1e-1)
-    generator = BasicVariantGenerator([{RATE: 0.01}], max_concurrent=1, constant_grid_search=True, random_state=3)
-    settings = {"search": generator, "space": {RATE: rates, "run.seed": tune.grid_search([1, 2])}}
+    generator = BasicVariantGenerator([{RATE: 0.01}], max_concurrent=1, random_state=3)
+    settings = {"search": generator, "space": {RATE: rates}}
     suggestions = run_attempt(tmp_path, 3, **settings) + run_attempt(tmp_path, 1, **settings)
-    assert suggestions == [
-        {RATE: rate, "run.seed": seed} for rate in (0.01, rates.sample(random_state=3)) for seed in (1, 2)
-    ]
+    assert suggestions == [{RATE: pytest.approx(rate)} for rate in (0.01, *rates.sample(size=3, random_state=3))]
     state = write_events(
         tmp_path, 4, settings=Search(make_trial_configs(tmp_path, **settings)).suggest(4, read_journal(tmp_path))
     )
@@ -133,7 +131,6 @@ def test_conditions_on_the_base_are_resolved_for_a_searcher(tmp_path: Path) -> N
         (OptunaSearch({RATE: FloatDistribution(0.1, 1)}), {}, "has its own search space"),
         (OptunaSearch(storage=InMemoryStorage()), {}, "has a storage"),
         (OptunaSearch(points_to_evaluate=[{"optimizer/learning_rate": 0.1}]), {}, f"keys of the space: {RATE}"),
-        (OptunaSearch(), {"run.seed": tune.grid_search([1, 2])}, "does not accept the space: Grid search"),
         (OptunaSearch(), {RATE: "suggested", "optimizer.name": tune.choice(["adamw"])}, "depends on space.optimizer"),
         (Repeater(OptunaSearch(), 2), {}, "Repeater repeats trials"),
         (ListSearcher([{"lr": 0.1}]), {}, "ListSearcher suggests lr, which is not in the space"),

@@ -173,5 +173,5 @@ def _contains_object(dimension: object) -> bool:
         return any(map(_contains_object, dimension.values()))
     if not isinstance(dimension, list | tuple):
         return False
-    is_rows = is_data_object(dimension) and dimension[0].keys().isdisjoint(("choice", "grid_search"))
+    is_rows = is_data_object(dimension) and "choice" not in dimension[0]
     return is_rows or any(map(_contains_object, dimension))
