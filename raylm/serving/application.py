@@ -1,5 +1,6 @@
 """The Serve application of a plan: deployments, their resources and the environment of their replicas."""
 
+import inspect
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -23,8 +24,6 @@ DeploymentOptions = Mapping[str, Mapping[str, Any]]
 _COMMON_OPTIONS: dict[str, Any] = {
     # The engine queues and batches requests itself, so Serve must not hold them back.
     "max_ongoing_requests": 100_000,
-    # An upgrade starts new replicas, at least one, and waits for them before it stops as many old ones.
-    "max_surge_percent": 25,
     "graceful_shutdown_wait_loop_s": 0.5,
     "health_check_period_s": 2,  # Serve replaces a replica at the third failure in a row
     "logging_config": {"enable_access_log": False},
@@ -85,10 +84,20 @@ def build_application(
         ray_actor_options={"num_cpus": 0},
         graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
         **_COMMON_OPTIONS,
+        **make_surge_options(),
     )
     version = compute_version(routes, plan.admission, cors, sorted(engines))
     gateway = keep_running_options(set_deployment_options(gateway, version=version))
     return gateway.bind(routes, engines, plan.admission, cors, plan=plan)
+
+
+def make_surge_options() -> dict[str, int]:
+    """Returns the deployment options that make an upgrade start new replicas before it stops old ones. Empty before
+    Ray 2.60, which always stops an old replica first."""
+    from ray import serve
+
+    is_supported = "max_surge_percent" in inspect.signature(serve.deployment).parameters
+    return {"max_surge_percent": 25} if is_supported else {}
 
 
 def _make_cors_options(engines: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -146,6 +155,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,
         **options,
         **_COMMON_OPTIONS,
+        **make_surge_options(),
     )
     return set_deployment_options(deployment, version=model.version)
 

@@ -3,6 +3,7 @@
 Serve starts the new replicas next to the old ones and stops the old ones when the new ones are ready
 (`max_surge_percent`). A new gateway waits until every engine is ready, and removed models keep running until it has
 taken over. If the new version fails, the previous configuration is deployed again; its replicas never stopped.
+All of this needs Ray 2.60. Earlier versions stop each old replica first, so requests wait for its replacement.
 """
 
 import logging
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.errors import ClusterError, ServingError
 from raylm.runs.progress import show_phases
-from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application
+from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
 from raylm.serving.plan import PlannedModel, ServePlan, plan_server
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
@@ -102,6 +103,10 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
         check_upgrade(previous, plan, list_explicit_settings(config))
         _check_same_topology(plan, previous)
     check_other_applications(plan)
+    if running and not make_surge_options():
+        logger.warning(
+            "This Ray stops old replicas before it starts new ones. To avoid downtime, use Ray 2.60 or later."
+        )
     return plan
 
 
@@ -187,7 +192,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
             if proxy.kind != "running":
                 shut_down_if_empty()
             raise
-        logger.warning("the new version failed; the previous one keeps serving")
+        logger.warning("the new version failed; restoring the previous one")
         begin_phase("restoring the previous version")
         submit_application(build_application(previous, options=options), previous.config)
         wait_for_application(previous, proxy.make_url(previous.config.route_prefix))

@@ -188,6 +188,8 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
         "RAY_SERVE_HAPROXY_NBTHREAD": "1",
+        # Ray 2.61's default. With 2.58's, HAProxy crashes unless it may open 50,000 files.
+        "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
         **HAPROXY_TEMPLATE_ADDITIONS,
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",

@@ -46,11 +46,12 @@ WORKER_ENVIRONMENT = {
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
 }
 """Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
-_IMPORT_ENVIRONMENT = {
-    # Ray prints this message on stdout if a machine has few cores and runs several trainings.
-    "RAY_DEDUP_LOGS_SKIP_REGEX": "PYTHON worker processes have been started on node",
-}
-"""Variables that Ray reads when it is imported."""
+_FALSE_ALARMS = (
+    "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
+    "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
+)
+"""Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
 _JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
@@ -72,8 +73,6 @@ def connect_to_ray(
     cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
     environment: variables for a local Ray. Raises ClusterError if the cluster does not respond.
     """
-    for name, value in _IMPORT_ENVIRONMENT.items():
-        os.environ.setdefault(name, value)
     import ray
 
     if not ray.is_initialized():

@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import ray
+from packaging.version import Version
 
 from raylm.config.serving import ServeConfig, load_serve_config
 from raylm.errors import ServingError
-from raylm.serving.application import build_application
+from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.running_plan import _add_key_from_environment
 from raylm.serving.upgrade import check_upgrade, list_explicit_settings
@@ -160,3 +162,7 @@ def test_each_model_behind_a_gateway_keeps_its_own_adapters() -> None:
     with pytest.raises(ServingError, match="its adapters, in the entry b of models"):
         upgrade(running, {"models": [{"model": "a", "adapters": None}, {"model": "b"}]})
     upgrade(running, {"models": [{"model": "a"}, {"model": "b", "adapters": "none"}]})
+
+
+def test_new_replicas_start_first_on_every_ray_that_supports_it() -> None:
+    assert bool(make_surge_options()) == (Version(ray.__version__) >= Version("2.60"))

@@ -78,7 +78,7 @@ def check_responds_throughout(app: App, *, pause_s: float) -> Iterator[None]:
 
     def send_requests(stream: bool) -> None:
         body = {**REQUEST, "model": app.name, "stream": stream}
-        with httpx.Client(headers={"authorization": f"Bearer {app.key}"}, timeout=60, **PLAIN) as client:
+        with httpx.Client(headers={"authorization": f"Bearer {app.key}"}, timeout=300, **PLAIN) as client:
             while not has_ended.is_set():
                 response = client.post(f"{app.url}/v1/completions", json=body)
                 assert response.status_code == 200, response.text

@@ -58,7 +58,7 @@ def test_random_values_have_the_distribution_of_ray_tune(distribution: Any, is_d
     expected = np.sort(np.round(distribution.sample(size=20_000, random_state=0), 12))
     ours, theirs = (np.searchsorted(sample, expected, "right") / len(sample) for sample in (values, expected))
     assert np.abs(ours - theirs).max() < 0.06
-    assert values.dtype == expected.dtype
+    assert values.dtype == np.asarray(distribution.sample()).dtype
     if is_discrete:
         assert set(values) == set(expected)
 
