@@ -23,7 +23,7 @@ def record(*overrides: str) -> Attempt:
 
 
 def test_each_pattern_names_a_real_setting() -> None:
-    keys = flatten(record(*MAPPINGS).settings)
+    keys = [*TrainConfig.model_fields, *flatten(record(*MAPPINGS).settings)]
     for pattern in MAY_CHANGE:
         section, dot, names = pattern.rpartition(".")
         if section != "rollout.engine":  # these are vLLM's
@@ -70,6 +70,14 @@ def test_the_changes_that_docs_and_errors_recommend_are_accepted(overrides: str)
 )
 def test_other_changes_are_named_with_both_values(override: str, change: str) -> None:
     assert record().compare(record(override).settings, {}) == [change]
+
+
+def test_an_omitted_section_has_its_defaults() -> None:
+    before = record("training.method=lora")
+    assert not before.compare(record("training.method=lora", "lora.dropout=0").settings, {})
+    assert before.compare(record("training.method=lora", "lora.dropout=0.1").settings, {}) == [
+        "lora.dropout was 0.0 and is now 0.1"
+    ]
 
 
 def test_rollouts_that_only_evaluate_may_change() -> None:
