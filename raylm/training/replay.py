@@ -13,24 +13,25 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raylm.config.base import flatten_settings
 from raylm.config.load import Overrides, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import strip_time
 from raylm.data.sources.objects import load_with_objects
 from raylm.errors import RunDirError
 from raylm.runs.attempts import Attempt, describe_code_changes, read_attempts
+from raylm.runs.changes import list_changes
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host, read_hosts
 from raylm.runs.fingerprint import UNKNOWN
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
-from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import open_existing_run
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
+from raylm.utils.imports import is_object_name
 from raylm.utils.remote_path import AnyPath, to_location
 
 logger = logging.getLogger(__name__)
@@ -103,7 +104,7 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, owns_process: bool
         now = _read_step(repeated_dir, step)
         repeated = read_attempts(repeated_dir)[-1]
     gaps = [abs(now.get(key, math.inf) - value) / max(abs(value), _SMALL) for key, value in before.items()]
-    changes = _describe_overrides(original, loaded.config)
+    changes = list_changes(dump_stored_settings(original), dump_stored_settings(loaded.config))
     return Replay(
         step, start, before, now, max(gaps), changes + _describe_environment_changes(run, stages[-1].attempt, repeated)
     )
@@ -149,17 +150,13 @@ def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str
         "run.storage_path": None,
         "training.resume": resume,
         "training.max_time_s": None,
+        # Python objects aren't stored. The result lists this among its changes.
+        "training.callbacks": [name for name in config.training.callbacks if not is_object_name(name)],
         "metrics": {"report_to": [], "wandb": None, "mlflow": None, "log_interval_steps": 1},
     }
     if config.rollout and config.objective.is_online:
         changes["rollout.replay"] = config.rollout.replay or str(run.path)
     return load_config(TrainConfig, config, changes)
-
-
-def _describe_overrides(before: TrainConfig, now: TrainConfig) -> list[str]:
-    old = flatten_settings(before)
-    new = flatten_settings(now)
-    return [f"{key} was {old.get(key)} and is now {value}" for key, value in new.items() if old.get(key) != value]
 
 
 def _describe_environment_changes(run: RunDir, original: Attempt, repeated: Attempt) -> list[str]:

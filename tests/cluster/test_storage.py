@@ -15,6 +15,7 @@ from raylm.runs.run_dir import RunDir
 from tests.cluster.conftest import Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, train_command
 from tests.conftest import PAIRS, write_conversations
+from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
 STORAGE = "http://10.77.0.1:5000"
@@ -79,11 +80,12 @@ def summarize(run: Path) -> dict[str, object]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
+def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", hidden_size=128)
     two = hosts(2, shared_on="")
     for host in ("h1", "h2"):
         folder = two.folder / host / "mnt"
-        shutil.copytree(tiny_model_dir, folder / "model")
+        shutil.copytree(model, folder / "model")
         write_conversations(folder / "data.json", PAIRS)
         (folder / "killer.py").write_text(KILLER)
     two.start("h1", "sh", "-c", "python -m moto.server -H 10.77.0.1 -p 5000 >/dev/null 2>&1")
@@ -98,10 +100,9 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tin
         return output
 
     def submit(name: str, exit_code: int = 0) -> str:
-        for cache in two.folder.glob("h*/mnt/cache/raylm"):
+        for cache in [*two.folder.glob("h*/mnt/cache/raylm"), *two.folder.glob("h*/root/.cache/raylm")]:
             shutil.rmtree(cache)
         output = call(*train_command(name, *SETTINGS, "--json"), exit_code=exit_code)
-        print(output)
         return "".join(line for line in output.splitlines() if line.startswith('{"run_dir"'))
 
     def download() -> str:

@@ -24,8 +24,8 @@ from raylm.objectives.roles import make_policy_use
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
-from raylm.runs.run_dir import MARKER, RunDir
-from raylm.training.fingerprint import compute_settings_fingerprint
+from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
+from raylm.training.fingerprint import fingerprint_inputs
 from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
@@ -117,6 +117,11 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
     return load_config(TrainConfig, base, overrides)
 
 
+def make_attempt(config: TrainConfig) -> Attempt:
+    """Returns the first attempt of a run, without its data."""
+    return Attempt(0, 0, 1, dump_stored_settings(config), fingerprint_inputs(config))
+
+
 def load_module(config: TrainConfig, device: torch.device, precision: str) -> LossModule:
     """Returns the model of a run as a strategy gets it."""
     return make_module(load_weights(make_policy_use(config), device, precision), config, device, precision)
@@ -158,8 +163,7 @@ def run_in_process(
             yield micro_batch
 
     stored = (Cache(str(run.reference), "model"),)
-    identity = compute_settings_fingerprint(config)
-    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, identity, start_from, reference_caches=stored)
+    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, {}, start_from, reference_caches=stored)
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:

@@ -9,8 +9,10 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
+from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import dump_stored_settings
-from raylm.training.auto_steps import EpochSize, choose_steps, describe_choice, measure_epoch, pin_steps
+from raylm.training.auto_steps import EpochSize, choose_steps, describe_choice, measure_epoch
+from raylm.training.pins import pin_defaults
 from raylm.training.run_length import plan_order, warn_about_idle_workers
 from tests.data.support import make_token_table
 
@@ -111,7 +113,7 @@ def test_the_logged_overrides_reproduce_the_choice() -> None:
 )
 def test_a_resumed_run_keeps_the_choice_and_can_be_extended(settings: str, epochs: int | None) -> None:
     earlier = dump_stored_settings(choose_steps(load(), BANKING))
-    assert get_choice(pin_steps(load(settings), earlier)) == (8, epochs, False)
+    assert get_choice(pin_defaults(load(settings), Attempt(0, 0, 1, earlier, {}))) == (8, epochs, False)
 
 
 @pytest.mark.parametrize(("size", "expected"), [(2, [[0, 1], [2], [3, 4], [5]]), (4, [[0, 1, 2], [3, 4, 5]])])

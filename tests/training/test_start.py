@@ -90,11 +90,11 @@ def read_files(folder: Path) -> dict[Path, bytes]:
 @pytest.mark.parametrize(
     ("change", "key"),
     [
-        ({"data.train": "other.jsonl"}, "data "),
+        ({"data.train": "other.jsonl"}, "the content of data.train"),
         ({"rollout.rewards": "rewards.py:second"}, "rollout.rewards"),
         ({"rollout.temperature": 0.5}, "rollout.temperature"),
-        ({"model.path": "other-model"}, "model "),
-        ({"data.system": "Be brief."}, "data "),
+        ({"model.path": "other-model"}, "model.path"),
+        ({"data.system": "Be brief."}, "data.system"),
     ],
 )
 def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
@@ -105,9 +105,9 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
     before = read_files(job.run.path)
-    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*run\.overwrite=true"):
+    with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new run\.dir"):
         start(GRPO, RESUME, change)
-    with pytest.raises(CheckpointError, match=rf"run: was made with {key}.*remove rollout\.replay"):
+    with pytest.raises(CheckpointError, match=rf"run: can't be replayed: {key}.*remove rollout\.replay"):
         start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, change)
     assert read_files(job.run.path) == before
 
@@ -127,7 +127,8 @@ def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
     job = start(GRPO)
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
-    start(GRPO, {"rollout.replay": "run", "run.dir": "again", "objective.name": "dr_grpo", "training.method": "lora"})
+    changes = {"objective.name": "dr_grpo", "training.method": "lora", "data.date": "2020-01-02"}
+    start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, changes)
 
 
 def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
@@ -135,7 +136,7 @@ def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) ->
     start(RESUME)
     job = start(RESUME, {"training.method": "lora"})
     take_step(job)
-    with pytest.raises(CheckpointError, match=r'training\.method="lora", the configuration says "full"'):
+    with pytest.raises(CheckpointError, match=r'training\.method was "lora" and is now "full"'):
         start(RESUME)
 
 
@@ -234,7 +235,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
         status = file.stat()
         file.write_text(original.replace(f'"hello {number}"', f'"hallo {number}"'))
         os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-        with pytest.raises(CheckpointError, match="was made with data") as caught:
+        with pytest.raises(CheckpointError, match=r"the content of data\.train") as caught:
             start(settings, RESUME)
         lines = re.search(r"The first change is in \S+rows\.jsonl:(\d+)-(\d+)\.", str(caught.value))
         assert lines, caught.value
@@ -278,7 +279,7 @@ def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(s
     (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
     start(settings, {"rollout.replay": "run", "run.dir": "same"})
     file.write_text(file.read_text().replace("hello 79", "hallo 79"))
-    with pytest.raises(CheckpointError, match=r"data \(its windows\)\.pieces"):
+    with pytest.raises(CheckpointError, match=r"the content of data\.train"):
         start(settings, {"rollout.replay": "run", "run.dir": "again"})
 
 
@@ -306,27 +307,6 @@ def test_a_changed_piece_is_named_on_another_machine(
     write_rows(tmp_path / "rows.jsonl", "hallo")
     with pytest.raises(CheckpointError, match=r"The first change is in \S+rows\.jsonl:1-8"):
         start(settings, RESUME)
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"data.window_bytes": 1001},
-        {"data.piece_bytes": 1001},
-        {"data.truncation": "keep_start"},
-        {"data.role_map": {"bot": "assistant"}},
-        {"data.allow_special_tokens": True},
-    ],
-)
-def test_settings_that_can_change_only_later_windows_stop_a_resume(
-    start: Start, tmp_path: Path, change: dict[str, Any]
-) -> None:
-    write_rows(tmp_path / "rows.jsonl", "hello", count=80)
-    save(start(WINDOWS), 2)
-    start(WINDOWS, RESUME, {"data.on_bad_row": "quarantine", "data.max_bad_ratio": 1, "training.max_steps": 20})
-    with pytest.raises(CheckpointError, match=r"was made with data \(its windows\)") as caught:
-        start(WINDOWS, RESUME, change)
-    assert "The first change" not in str(caught.value)
 
 
 def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.experts.lora import find_expert_adapters, find_weight_adapters
 from raylm.models.experts.products import find_experts
-from raylm.models.experts.quantized import list_expert_matrices
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
 from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
@@ -38,7 +37,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if quantization_config := getattr(model_config, "quantization_config", None):
         _check_quantized_base(config, quantization_config)
     if training.method == "lisa":
-        check_lisa(config.lisa_or_default, model_config)
+        check_lisa(config.lisa, model_config)
     if training.method == "trainable_tokens":
         check_new_tokens(model_config, config.model.path)
     has_patterns = training.freeze or config.optimizer.learning_rates
@@ -46,27 +45,18 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         return
     model = build_meta_model(config.model, model_config, scores=scores)
     if method.adapter:
-        check_lora(model, config.lora_or_default, vision_tower=training.vision_tower)
+        check_lora(model, config.lora, vision_tower=training.vision_tower)
         if method.quantized:
             check_quantizable(model)
             report_unquantized_weights(model)
     adapts_mixture = method.adapter and bool(find_experts(model))
-    if has_patterns or adapts_mixture or config.lora_or_default.adapter:
+    if has_patterns or adapts_mixture or config.lora.adapter:
         model = prepare_model(model, config)
     if adapts_mixture:
         _check_expert_adapters(config, model, is_quantized=bool(quantization_config))
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
-
-
-def count_quantized_expert_weights(config: TrainConfig) -> int:
-    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
-    ModelError."""
-    if not config.method.quantized:
-        return 0
-    model = build_meta_model(config.model)
-    return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
 
 
 def check_compiler() -> None:
