@@ -50,8 +50,8 @@ def run_training(
         resolved = check_before_start(resolved)
         run = stack.enter_context(open_run_dir(config))
         EventsWriter(run.start).write_start(start_time)
-        stack.enter_context(watch_run(run.path))
         resume_point = check_resume(resolved, run)
+        stack.enter_context(watch_run(run.path))
         resources = find_resources(config)
         check_cluster(config, run, resources)
 

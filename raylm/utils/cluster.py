@@ -12,19 +12,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache
+from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.formatting import format_count
-from raylm.utils.ray_internals import (
-    fetch_session_name,
-    has_started_ray,
-    hide_authentication_log,
-    init_local_ray,
-    keep_sigterm_handler,
-    list_local_clusters,
-)
+from raylm.utils.ray_internals import fetch_session_name, has_started_ray, keep_sigterm_handler, list_local_clusters
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -52,11 +46,12 @@ WORKER_ENVIRONMENT = {
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
 }
 """Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
-_IMPORT_ENVIRONMENT = {
-    # Ray prints this message on stdout if a machine has few cores and runs several trainings.
-    "RAY_DEDUP_LOGS_SKIP_REGEX": "PYTHON worker processes have been started on node",
-}
-"""Variables that Ray reads when it is imported."""
+_FALSE_ALARMS = (
+    "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
+    "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
+)
+"""Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
 _JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
@@ -78,8 +73,6 @@ def connect_to_ray(
     cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
     environment: variables for a local Ray. Raises ClusterError if the cluster does not respond.
     """
-    for name, value in _IMPORT_ENVIRONMENT.items():
-        os.environ.setdefault(name, value)
     import ray
 
     if not ray.is_initialized():
@@ -191,8 +184,7 @@ def _terminate() -> NoReturn:
 
 
 def has_died(gcs_address: str) -> bool:
-    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM (Ray 2.60). Its process may
-    still exist."""
+    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM. Its process may still exist."""
     host, _, port = gcs_address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
@@ -303,8 +295,9 @@ def _make_connection_error(address: str, error: BaseException) -> ClusterError:
         if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
             return ClusterTokenError(
                 f"Ray cluster {address}",
-                "asks for a token, and this process has none or a wrong one.",
-                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token.",
+                "token authentication failed.",
+                "Set RAY_AUTH_MODE=token, and store the cluster's token in RAY_AUTH_TOKEN or ~/.ray/auth_token. "
+                "If the cluster has no token, set RAY_AUTH_MODE=disabled.",
             )
         cause = cause.__cause__ or cause.__context__
     problem = " ".join(str(error).split()[:30]).rstrip(".")
@@ -363,12 +356,19 @@ def is_on_cluster() -> bool:
 def _start_local(ray: ModuleType, num_cpus: int) -> None:
     """Starts a local Ray. Tries twice, because a busy machine can exceed Ray's limit of 30 s. Raises ClusterError."""
     user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
-    temp_dir = os.path.join(shorten_for_socket(user_folder, _LONGEST_SOCKET), "ray")
+    temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
     num_gpus = find_local_gpus()
     for attempt in (1, 2):
         try:
-            with keep_sigterm_handler():
-                init_local_ray(num_cpus=num_cpus, num_gpus=num_gpus, temp_dir=temp_dir)
+            with keep_sigterm_handler(), _keep_token_private(), _set_variables({"RAY_TMPDIR": temp_dir}):
+                ray.init(
+                    address="local",
+                    num_cpus=num_cpus,
+                    num_gpus=num_gpus,
+                    include_dashboard=False,
+                    log_to_driver=False,
+                    logging_level=logging.WARNING,
+                )
             return
         except Exception as error:  # Ray raises a bare Exception here
             ray.shutdown()
@@ -378,22 +378,38 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
             logger.warning("The local Ray did not start in time, retrying: %s", error)
 
 
+@contextmanager
+def _keep_token_private() -> Iterator[None]:
+    """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
+    folder = Path(os.path.expanduser("~/.ray"))
+    with suppress(OSError):  # a read-only home, where Ray can't create a token either
+        folder.mkdir(exist_ok=True)
+        folder.chmod(0o700)
+    yield
+    with suppress(OSError):
+        (folder / "auth_token").chmod(0o600)
+
+
 def quiet_ray() -> None:
     """Hides log lines of Ray, such as one for each execution of a dataset."""
     import ray.data  # noqa: F401  (the import sets its log level)
 
-    hide_authentication_log()
     for name in ("ray.data", "ray.train", "ray.tune"):
         logging.getLogger(name).setLevel(logging.ERROR)
 
 
-@contextmanager
-def set_default_variables(values: Mapping[str, str]) -> Iterator[None]:
+def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
     """Sets environment variables within the block, except those that are already set."""
-    added = [name for name in values if name not in os.environ]
-    os.environ.update({name: values[name] for name in added})
+    return _set_variables({name: value for name, value in values.items() if name not in os.environ})
+
+
+@contextmanager
+def _set_variables(values: Mapping[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
     try:
         yield
     finally:
-        for name in added:
+        for name in values:
             os.environ.pop(name, None)
+        os.environ.update(previous)

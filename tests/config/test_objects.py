@@ -25,7 +25,7 @@ from raylm.errors import ConfigError
 from raylm.training.callbacks.load import load_callback
 from raylm.training.code_fingerprints import digest_code
 from raylm.training.resolve import make_paths_absolute
-from raylm.tuning.functions import check_functions, has_same_training
+from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.utils.imports import load_function
 from tests.notebook import run_cells
@@ -156,9 +156,11 @@ def test_trials_get_the_objects_of_a_sweep_and_resuming_needs_them(
     for cell in (CELL, CELL.replace("40", "41")):
         resumed = load_config(SweepConfig, stored, {key: write(cell)})
         check_functions(stored, resumed)
-        assert has_same_training(stored, resumed)
+        if section != "space" or cell == CELL:  # the functions of a choice must be unchanged
+            check_same_sweep(stored, resumed, "sweep")
         assert ("has changed" in caplog.text) == (cell != CELL)
-    assert not has_same_training(stored, load_config(SweepConfig, stored, {"set.objective.function": define("count")}))
+    with pytest.raises(ConfigError, match=r"objective\.function was .* and is now"):
+        check_same_sweep(stored, load_config(SweepConfig, stored, {"set.objective.function": define("count")}), "sweep")
 
 
 def test_other_forms_of_the_same_settings_resume_a_sweep() -> None:
@@ -169,8 +171,9 @@ def test_other_forms_of_the_same_settings_resume_a_sweep() -> None:
     stored = load_config(SweepConfig, config.model_dump(mode="json", exclude_unset=True))
     resumed = load_config(SweepConfig, stored, {"set.rollout.rewards": [reward], "set.data.train": f"{job}/rows.jsonl"})
     check_functions(stored, resumed)
-    assert has_same_training(stored, resumed)
-    assert not has_same_training(stored, load_config(SweepConfig, resumed, {"set.data.train": "/other/rows.jsonl"}))
+    check_same_sweep(stored, resumed, "sweep")
+    with pytest.raises(ConfigError, match=r"data\.train was .* and is now"):
+        check_same_sweep(stored, load_config(SweepConfig, resumed, {"set.data.train": "/other/rows.jsonl"}), "sweep")
 
 
 class OtherPath(os.PathLike[str]):
@@ -220,7 +223,7 @@ def test_paths_work_where_settings_are_read_before_their_validation(tmp_path: Pa
     file.write_text('{"zero_optimization": {"stage": 1}}')
     rows = [{"path": Path("a.jsonl"), "weight": 2}, Path("b.jsonl")]
     config = load_with_objects(TrainConfig, TRAIN, {"deepspeed.config": file, "data.train": rows}).config
-    assert config.deepspeed_or_default.stage == 1
+    assert config.deepspeed.stage == 1
     assert config.data.train == DataConfig(train=rows).train
     with pytest.raises(ConfigError, match=r"unknown key data\.train\.0\.colour"):
         load_with_objects(TrainConfig, TRAIN, {"data.train": [{"path": Path("a.jsonl"), "colour": 2}]})

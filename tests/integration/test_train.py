@@ -206,7 +206,7 @@ def older_run(settings: dict[str, Any], tmp_path: Path) -> Path:
 def test_an_export_with_other_settings_than_the_training_is_refused(older_run: Path) -> None:
     config = older_run / "config.yaml"
     config.write_text(config.read_text().replace("alpha: 32.0", "alpha: 8.0"))
-    with pytest.raises(CheckpointError, match=r"made with lora\.alpha=32\.0, the configuration says 8\.0"):
+    with pytest.raises(CheckpointError, match=r"lora\.alpha was 32\.0 and is now 8\.0"):
         raylm.export(older_run)
 
 
@@ -215,10 +215,10 @@ def test_an_export_with_other_settings_than_the_training_is_refused(older_run: P
     [
         (["run.overwrite=true", "data.train=BAD"], r"bad\.json: instance 17 \(line 1\): role 'bot' is not one of"),
         (["run.overwrite=true", "cluster.num_workers=9", "training.global_batch_size=9"], "the cluster has 6"),
-        (["training.resume=auto", "lora.alpha=8"], r"made with lora\.alpha=32\.0, the configuration says 8\.0"),
+        (["training.resume=auto", "lora.alpha=8"], r"lora\.alpha was 32\.0 and is now 8\.0"),
         (
             ["training.resume=auto", "data.sample=0.5"],
-            r"was made with data \(its rows\)=",
+            r"data\.sample was 1\.0 and is now 0\.5",
         ),
     ],
 )
@@ -264,7 +264,7 @@ def test_resuming_extends_a_run_and_refuses_another(
         monkeypatch.setenv(f"MLFLOW_HTTP_REQUEST_{name}", value)
     resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.report_to": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
-    with pytest.raises(CheckpointError, match=r"was made with lora\.rank=4, the configuration says 8"):
+    with pytest.raises(CheckpointError, match=r"lora\.rank was 4 and is now 8"):
         in_process.train(watched, {**resume, "lora.rank": 8})
     with caplog.at_level("INFO", "raylm"):
         again = in_process.train(watched, {**resume, "training.max_steps": 14})

@@ -8,12 +8,10 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.data.sources.files import fingerprint_file
-from raylm.errors import CheckpointError, RunDirError
-from raylm.runs.checkpoints.layout import CheckpointMeta, check_fingerprint
-from raylm.runs.run_dir import dump_stored_settings
-from raylm.training.fingerprint import compute_settings_fingerprint
+from raylm.errors import RunDirError
+from raylm.runs.attempts import Attempt
 from raylm.utils.ray_jobs import check_outlasts_job, check_shared_folder, make_job_paths_relative, warn_about_job_files
-from tests.training.support import make_config
+from tests.training.support import make_attempt, make_config
 
 PACKAGES = "ray/session_1/runtime_resources/working_dir_files"
 FOLDER = f"/tmp/{PACKAGES}/_ray_pkg_1"
@@ -26,17 +24,17 @@ def test_only_paths_in_the_folder_of_a_job_become_relative() -> None:
 
 
 def test_code_of_a_job_is_recorded_without_its_folder_and_resumes_in_any_other(tiny_model_dir: Path) -> None:
-    def record(folder: str, function: str = "f") -> CheckpointMeta:
+    def record(folder: str, function: str = "f") -> Attempt:
         code = [f"rollout.rewards=[{folder}/rewards.py:{function}]", f"rollout.environment=[{folder}/tools.py:add]"]
         config = make_config(tiny_model_dir, Path("/run"), "objective.name=grpo", "rollout.max_tokens=8", *code)
-        fingerprint = compute_settings_fingerprint(config)
-        assert "_ray_pkg" not in str([fingerprint, dump_stored_settings(config)])
-        return CheckpointMeta(1, fingerprint)
+        attempt = make_attempt(config)
+        assert "_ray_pkg" not in str(attempt)
+        return attempt
 
     for folder in (f"/tmp/{PACKAGES}/_ray_pkg_2", "/home/ann"):
-        check_fingerprint(Path("c"), record(FOLDER), record(folder).fingerprint)
-        with pytest.raises(CheckpointError, match=r"rewards\.py:g"):
-            check_fingerprint(Path("c"), record(FOLDER), record(folder, "g").fingerprint)
+        assert not record(FOLDER).compare(record(folder).settings, {})
+        (change,) = record(FOLDER).compare(record(folder, "g").settings, {})
+        assert change == 'rollout.rewards.0.path was "rewards.py:f" and is now "rewards.py:g"'
 
 
 def test_a_file_of_a_job_is_compared_by_all_its_bytes_and_not_by_its_time(tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def check_trackers(config: MetricsConfig) -> None:
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError("metrics.report_to", f"{name} is not installed.", suggest_extra("tracking"))
-    if "wandb" in config.report_to and config.wandb_or_default.mode == "online" and not os.environ.get("WANDB_API_KEY"):
+    if "wandb" in config.report_to and config.wandb.mode == "online" and not os.environ.get("WANDB_API_KEY"):
         import wandb
 
         if not wandb.api.api_key:
@@ -203,8 +203,8 @@ class Uploader(threading.Thread):
 
 def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path) -> dict[str, Any]:
     servers = {
-        "wandb": metrics_config.wandb_or_default.entity,
-        "mlflow": metrics_config.mlflow_or_default.tracking_uri,
+        "wandb": metrics_config.wandb.entity,
+        "mlflow": metrics_config.mlflow.tracking_uri,
     }
     destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
     with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged

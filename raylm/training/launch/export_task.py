@@ -12,14 +12,13 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, ModelError, RaylmError
-from raylm.runs.checkpoints.layout import CONTENT, parse_checkpoint_step
+from raylm.errors import ClusterError, RaylmError
+from raylm.runs.checkpoints.layout import parse_checkpoint_step
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.progress import EXPORTING
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
-from raylm.training.fingerprint import compute_settings_fingerprint
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
@@ -49,7 +48,6 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 
     EventsWriter(job.run.path).write(EXPORTING)
     with record_failure(job.run):
-        _check_base_is_unchanged(job)
         checkpoint = select_checkpoint(job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         # The workers have hashed the checkpoint that they started from, and all that they wrote.
@@ -91,14 +89,6 @@ def choose_export_node(
     return max(nodes, key=rate).id
 
 
-def _check_base_is_unchanged(job: WorkerJob) -> None:
-    """Raises ModelError if the base model was replaced during training. Its frozen weights go into the export."""
-    current = compute_settings_fingerprint(job.config)[CONTENT]
-    if job.fingerprint.get(CONTENT, current) != current:
-        remedy = "The checkpoint is complete: restore the earlier files, then run `raylm export`."
-        raise ModelError(job.config.model.path, "has changed since training started.", remedy)
-
-
 def _export_on_cluster(
     config: TrainConfig, run: RunDir, checkpoint: AnyPath, check_digests: bool, node_id: str | None
 ) -> "ExportResult":
@@ -134,7 +124,7 @@ def _export_on_cluster(
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
-            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray 2.60 can abort this process
+            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray can abort this process
             # if a task is canceled just as it completes.
             ray.cancel(task, force=True)
             raise

@@ -15,8 +15,9 @@ from pathlib import Path
 import psutil
 import torch.distributed as dist
 
-from raylm.models.load import read_stored_dtype
-from raylm.training.checks.method import count_quantized_expert_weights
+from raylm.config.train import TrainConfig
+from raylm.models.experts.quantized import list_expert_matrices
+from raylm.models.load import build_meta_model, read_stored_dtype
 from raylm.training.job import WorkerJob
 from raylm.utils.formatting import format_gib
 
@@ -45,7 +46,7 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
     """Returns the run directory if the experts of QLoRA do not fit into host memory before they are quantized, else
     None. They need four times the memory then. All ranks must call it before they load the model."""
     config = job.config
-    num_weights = count_quantized_expert_weights(config)
+    num_weights = _count_quantized_expert_weights(config)
     if not num_weights:
         return None
     num_bytes = num_weights * read_stored_dtype(config.model).itemsize
@@ -55,7 +56,7 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
     limit_bytes = find_host_limit(ranks)
     num_shards = 1
     if config.shards_weights:  # a rank copies only its own experts
-        num_shards = config.fsdp_or_default.shard_size or world_size
+        num_shards = config.fsdp.shard_size or world_size
     if num_bytes / num_shards <= _HOST_SHARE_OF_EXPERTS * limit_bytes:
         return None
     if rank == 0:
@@ -88,3 +89,12 @@ def _read_container_limit() -> float:
         with suppress(OSError, ValueError):  # no such file, or `max`
             return int(file.read_text())
     return math.inf
+
+
+def _count_quantized_expert_weights(config: TrainConfig) -> int:
+    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA. Raises
+    ModelError."""
+    if not config.method.quantized:
+        return 0
+    model = build_meta_model(config.model)
+    return sum(getattr(experts, name).numel() for experts, name in list_expert_matrices(model))
