@@ -45,6 +45,7 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
         },
         "metrics": {"log_interval_steps": 1, "report_to": []},
         "export.which": "best",
+        "training.method": "lora",
         "lora.target_modules": ["v_proj"],
     }
     machines = itertools.count()
