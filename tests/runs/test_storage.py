@@ -30,7 +30,7 @@ Train = Callable[..., TrainResult]
 @pytest.fixture
 def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pytest.MonkeyPatch) -> Train:
     """Submits a run whose first step is its best. By default, each call has a new machine's empty cache."""
-    write_conversations(tmp_path / "rows.json", PAIRS)
+    write_conversations(tmp_path / "rows.json", PAIRS[:4])
     settings = {
         "model.path": str(tiny_model_dir),
         "data": {"train": str(tmp_path / "rows.json"), "eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
@@ -130,7 +130,7 @@ def test_a_run_that_stopped_early_is_finished_unless_its_export_is_incomplete(tr
     assert train(*settings).steps == 2
     assert (tmp_path / "one/export/config.json").is_file()
     assert train(*settings, "training.early_stopping_patience=5").steps == 3
-    write_conversations(tmp_path / "rows.json", PAIRS[::-1])
+    write_conversations(tmp_path / "rows.json", PAIRS[1:5])
     with pytest.raises(CheckpointError, match="data"):
         train(*settings, "training.early_stopping_patience=5")
 
