@@ -1,4 +1,4 @@
-"""Streams a `ray.data.Dataset` into two Ray Train workers that fine-tune with DeepSpeed ZeRO-3.
+"""Fine-tunes on a `ray.data.Dataset`, with two Ray Train workers and DeepSpeed ZeRO-3.
 
     ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv run.dir=/shared/runs/tickets
 

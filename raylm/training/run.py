@@ -55,7 +55,7 @@ def run_training(
         resources = find_resources(config)
         check_cluster(config, run, resources)
 
-        # Prepare the data: Ray Data tokenizes the first window now, and the others during training.
+        # Prepare the data: tokenize and pack its first window. Ray Data does that for all but small files.
         scratch = stack.enter_context(work_folder(run.scratch))
         data = prepare_data(resolved, run.start, scratch, evaluates=replay is None)
         if is_finished(resolved, run, resume_point, data):
@@ -65,7 +65,8 @@ def run_training(
         stack.enter_context(keep_history_stored(run))
 
         with send_metrics(job.config, run.path):
-            # Train. Both launchers call `train_worker` in worker/main.py.
+            # Train. Both launchers call `train_worker` in worker/main.py. A feeder streams the other windows in a
+            # fixed order, which `datasets=` wouldn't keep.
             with feed_workers(job, data) as worker_data, stop_on_signals(run.path):
                 if in_process:
                     result = train_in_process(job, worker_data)

@@ -193,6 +193,19 @@ def keep_sigint_handler(trainer: "TorchTrainer") -> None:
     vars(trainer)["_register_sigint_handler"] = lambda controller: None
 
 
+def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
+    """Keeps a trainer from starting the actor that asks the dashboard whether its controller is still alive.
+
+    Without a dashboard, that actor sends Ray's token to whoever listens on port 8265. If that's another cluster, it
+    doesn't know the controller, and the actor takes the running workers' resources away.
+    """
+    from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
+
+    callbacks = trainer._create_default_callbacks()
+    others = [callback for callback in callbacks if not isinstance(callback, PlacementGroupCleanerCallback)]
+    vars(trainer)["_create_default_callbacks"] = lambda: others
+
+
 def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], int]) -> None:
     """Makes an elastic trainer call `limit` with the numbers of workers that it would start and has, and use the
     result.

@@ -8,7 +8,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import LoadedConfig
 from raylm.errors import ConfigError
 from raylm.training.callbacks.base import Callback
-from raylm.utils.imports import load_function
+from raylm.utils.imports import ObjectName, is_object_name, load_function
 
 
 def load_callback(name: str) -> Callback:
@@ -30,5 +30,8 @@ def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callbac
     """Appends the callbacks of `raylm.train(callbacks=…)` to `training.callbacks`. Raises ConfigError."""
     if not callbacks:
         return loaded
-    overrides = {"training.callbacks": [*loaded.config.training.callbacks, *callbacks]}
+    # A run's config.yaml has only the names of its objects, which these replace.
+    names = loaded.config.training.callbacks
+    loadable = [name for name in names if isinstance(name, ObjectName) or not is_object_name(name)]
+    overrides = {"training.callbacks": [*loadable, *callbacks]}
     return replace(loaded, config=load_config(TrainConfig, loaded.config, overrides))

@@ -39,7 +39,7 @@ from raylm.training.launch.nodes import (
 )
 from raylm.training.launch.ray_reports import report_to_ray_train
 from raylm.training.launch.startup import import_model_code
-from raylm.utils.cluster import WORKER_ENVIRONMENT, quiet_ray, set_default_variables, uses_local_ray
+from raylm.utils.cluster import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, set_default_variables, uses_local_ray
 from raylm.utils.formatting import format_count
 from raylm.utils.placement import describe_resources
 from raylm.utils.ray_internals import (
@@ -49,6 +49,7 @@ from raylm.utils.ray_internals import (
     make_controller_callback,
     make_torch_config,
     remove_placement_group_by_id,
+    skip_placement_group_cleaner,
 )
 from raylm.utils.remote_path import AnyPath, retry
 
@@ -144,6 +145,8 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     """Wraps `trainer.fit()`. Ctrl-C stops with a checkpoint instead of aborting, and an elastic run counts only its own
     nodes. If training fails, marks the run as failed and raises the worker's own error."""
     keep_sigint_handler(trainer)
+    if not is_on_cluster():
+        skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it
     if job.config.cluster.is_elastic:
         limit_elastic_workers(trainer, partial(limit_workers, job.config.cluster.placement, job.resources))
     with record_failure(job.run), set_default_variables(_CONTROLLER_ENVIRONMENT):

@@ -13,10 +13,24 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
-from raylm.training.launch.ray_train import _StartTimeout
+from raylm.training.launch.ray_train import _StartTimeout, supervise
 from raylm.utils.ray_internals import make_controller_callback
 from tests.conftest import PAIRS, WriteDataset
 from tests.ray_start import BIN, head_node
+
+
+@pytest.mark.parametrize("on_cluster", [True, False])
+def test_only_a_cluster_s_dashboard_is_asked_about_the_controller(
+    on_cluster: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from ray.train.torch import TorchTrainer
+
+    monkeypatch.setattr("raylm.training.launch.ray_train.is_on_cluster", lambda: on_cluster)
+    config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
+    trainer = TorchTrainer(print)
+    with supervise(trainer, SimpleNamespace(config=config, run=RunDir(tmp_path))):
+        names = {type(callback).__name__ for callback in trainer._create_default_callbacks()}
+    assert ("PlacementGroupCleanerCallback" in names) == on_cluster
 
 
 def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
