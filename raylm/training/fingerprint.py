@@ -12,7 +12,7 @@ from raylm.config.trainer import LoraConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
-from raylm.models.download import fetch_adapter
+from raylm.models.download import fetch_adapter, fetch_model
 from raylm.models.folder import read_json, resolve_model_folder
 from raylm.models.generation_config import GENERATION_FILE
 from raylm.models.lora.files import adopt_adapter_settings
@@ -29,7 +29,8 @@ def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
         teacher = Model(objective.teacher, objective.teacher_revision, "sample")
         fingerprint["objective.teacher"] = fingerprint_content(teacher)
     if config.rollout and objective.is_online:
-        generation = read_json(Path(resolve_model_folder(config.model.path), GENERATION_FILE))
+        folder = fetch_model(resolve_model_folder(config.model.path), weights=False)
+        generation = read_json(Path(folder, GENERATION_FILE))
         # Rollouts ignore the file's sampling settings, and only agents' requests get its length limit.
         max_tokens = generation.get("max_new_tokens") if config.rollout.is_multi_turn else None
         fingerprint[f"model.path ({GENERATION_FILE})"] = compute_key(generation.get("eos_token_id"), max_tokens)
