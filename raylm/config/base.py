@@ -16,6 +16,7 @@ from pydantic import (
     ValidatorFunctionWrapHandler,
     WrapValidator,
     field_validator,
+    model_validator,
 )
 
 from raylm.errors import ConfigError
@@ -150,6 +151,14 @@ class BaseConfig(BaseModel):
         validate_default=True,
         allow_inf_nan=False,
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def unset_optional_sections(cls, values: object) -> object:
+        if not isinstance(values, dict):
+            return values
+        optional = {name for name, field in cls.model_fields.items() if field.exclude_if}
+        return {name: value for name, value in values.items() if value is not None or name not in optional}
 
     @field_validator("*", mode="before")
     @classmethod

@@ -327,7 +327,11 @@ def _translate_hyperparameters(
     """Returns the settings that replace a file's hyperparameters, and the keys that have no such setting."""
     rest = dict(values)
     settings: dict[str, JsonValue] = {}
-    steps = rest.pop(_ACCUMULATION, None)
+    has_only_micro_batch = _MICRO_BATCH in rest and not _get_content(config).keys() & {
+        "train_batch_size",
+        _ACCUMULATION,
+    }
+    steps = rest.pop(_ACCUMULATION, 1 if has_only_micro_batch else None)
     size = rest.get(_MICRO_BATCH, config.training.micro_batch_size)
     if isinstance(steps, int) and isinstance(size, int):
         num_replicas = config.cluster.max_workers // config.training.sequence_parallel_size
@@ -347,6 +351,8 @@ def _translate_hyperparameters(
         defaults = flatten({"warmup_num_steps": 1000, "warmup_type": "log", **defaults}, "scheduler.params.")
         rest |= {key: value for key, value in defaults.items() if key not in given}
     settings |= {setting: rest[key] for key, setting in _COUNTERPARTS.items() if key in rest}
+    if "training.global_batch_size" in settings:
+        settings["data.packing"] = False  # DeepSpeed counts examples
     if "schedule.warmup_steps" in settings and config.schedule.warmup_ratio:
         settings["schedule.warmup_ratio"] = 0
     return settings, [key for key in rest if key not in _COUNTERPARTS]

@@ -158,10 +158,6 @@ def _merge(
         changes = changes.model_dump(exclude_unset=True)
     for key, value in changes.items():
         name, dot, inner_key = str(key).partition(".")
-        field = config_class.model_fields.get(key) if config_class else None
-        if value is None and field and field.exclude_if:  # null unsets an OptionalSection
-            tree.pop(name, None)
-            continue
         section_class = find_section(config_class, name) if config_class else None
         if not dot and not (section_class and isinstance(value, Mapping | BaseModel)):
             tree[name] = map_values(value, convert_path)  # DeepSpeed's JSON is read before the validation

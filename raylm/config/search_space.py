@@ -45,11 +45,14 @@ def contains_distribution(value: object) -> bool:
     return "Domain" in list_tune_classes(value)
 
 
-def contains_grid_search(space: object) -> bool:
-    """Returns whether a search space that hasn't been validated yet uses `tune.grid_search`."""
+def flag_grid_searches(space: object) -> list[bool]:
+    """Returns, for each entry of a search space that hasn't been validated yet, whether it's a `tune.grid_search`."""
     if not isinstance(space, dict):
-        return False
-    return any(str(key).endswith("grid_search") or contains_grid_search(value) for key, value in space.items())
+        return [False]
+    flags = []
+    for key, value in space.items():
+        flags += [True] if str(key).endswith("grid_search") else flag_grid_searches(value)
+    return flags
 
 
 def convert_to_builtins(value: Any) -> Any:

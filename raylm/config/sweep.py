@@ -27,8 +27,8 @@ from raylm.config.search_space import (
     DottedSettings,
     Space,
     contains_distribution,
-    contains_grid_search,
     convert_to_builtins,
+    flag_grid_searches,
     flatten_overrides,
     list_tune_classes,
 )
@@ -248,8 +248,10 @@ class SweepConfig(BaseConfig):
     @model_validator(mode="wrap")
     @classmethod
     def accept_grid_search(cls, values: object, validate: ModelWrapValidatorHandler[Self]) -> Self:
-        if not isinstance(values, dict) or not contains_grid_search(values.get("space")):
+        if not isinstance(values, dict) or not any(is_grid := flag_grid_searches(values.get("space"))):
             return validate(values)
+        if "search" not in values and not all(is_grid):
+            raise ValueError("tune.grid_search can't be mixed with random values. Use tune.choice, or search=grid")
         config = validate({"search": "grid", **values})
         if config.search.name != "grid":
             raise ValueError(

@@ -30,6 +30,8 @@ SAME_STEPS = (
     "rollout.rewards.*.num_gpus|accelerator_type|label_selector|resources",
     f"rollout.engine.{'|'.join(ENGINE_CAPACITY_KEYS)}",
     "rollout.engine.enforce_eager|enable_prefix_caching|data_parallel_size|distributed_executor_backend",
+    "rollout.engine.cpu_offload_gb|enable_sleep_mode|enable_chunked_prefill|enable_expert_parallel",
+    "rollout.engine.disable_custom_all_reduce|compilation_config",
     # Checks, limits and permissions
     "*trust_remote_code",
     "data.on_bad_row|max_bad_ratio|allow_image_paths",

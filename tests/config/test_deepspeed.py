@@ -220,7 +220,8 @@ def follow_advice(hyperparameters: dict[str, Any], *overrides: str) -> TrainConf
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        ({"train_batch_size": 64}, {"training.global_batch_size": 64}),
+        ({"train_batch_size": 64}, {"training.global_batch_size": 64, "data.packing": False}),
+        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": 6}),
         (
             {"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5},
             {"training.global_batch_size": 30, "training.micro_batch_size": 5},

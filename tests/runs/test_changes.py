@@ -48,6 +48,7 @@ def test_a_new_setting_is_protected(section: str) -> None:
         "data.on_bad_row=quarantine data.max_bad_ratio=1 rollout.max_unscored_ratio=1 checkpoint.metric=train/loss",
         "data.eval=other.jsonl training.evals_per_epoch=2 rollout.agent=agent.py:run rollout.timeout_s=9",
         'rollout.rewards={"path":"/b/r.py:f","num_gpus":1} rollout.engine.tensor_parallel_size=2',
+        "rollout.engine.cpu_offload_gb=2",
         "objective.kl_weight=0",  # the default
     ],
 )

@@ -68,7 +68,7 @@ def test_a_space_can_be_nested_as_in_ray_tune() -> None:
         "optimizer": {"learning_rate": tune.choice([0, 1]), "kwargs": {"beta": tune.grid_search(range(2))}},
         "lora": tune.grid_search([{"rank": 4}]),
     }
-    assert yaml.safe_load(dump(load(space=nested)))["space"] == {
+    assert yaml.safe_load(dump(load(space=nested, search="grid")))["space"] == {
         RATE: [{"choice": [0, 1]}],
         "optimizer.kwargs.beta": [{"choice": [0, 1]}],
         "lora": [{"choice": [{"rank": 4}]}],
@@ -100,7 +100,7 @@ def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
         ({"space.a": tune.choice([tune.uniform(0, 1), 2])}, "space.a.choice: cannot contain distributions"),
         ({"space.a": [tune.uniform(0, 1), 0.99]}, "space.a: a list cannot contain distributions"),
         ({"space.a": tune.randn()}, "space.a: .* normal .* Use tune.choice or a range"),
-        ({"space.a": tune.grid_search([1])}, "search.name=grid needs points for a range"),
+        ({"space.a": tune.grid_search([1])}, "can't be mixed with random values"),
         ({"space.a": tune.grid_search([1]), "search": "random"}, "grid_search doesn't work with random"),
         ({"space.a": tune.grid_search([1]), "search": OptunaSearch()}, "grid_search doesn't work with OptunaSearch"),
         ({"space.a": tune.randint(3, 3)}, "between 3 and 3 has no values"),

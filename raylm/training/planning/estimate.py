@@ -1,6 +1,6 @@
 """`raylm plan`: steps, time and memory of a run before it starts.
 
-It needs neither Ray nor the weights, and makes every check that a run makes before Ray starts.
+It needs neither Ray nor the weights, and makes every check that a run makes on its settings, model and files.
 """
 
 from functools import partial
