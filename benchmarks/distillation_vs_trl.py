@@ -109,7 +109,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     }
     config = load_config(TrainConfig, settings, {"training.callbacks": [Clock()]})
     maker = RolloutCollector(config, run.rollouts, None, None, ())
-    job = WorkerJob(config, run, steps, (steps,), {}, None)
+    job = WorkerJob(config, run, steps, (steps,), None)
     train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {"seconds": seconds, **{name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}}

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
+from benchmarks.rounds import NUM_ROUNDS, take_turns
 
 RAYLM_SCRIPT = "import raylm; raylm.train('../run.yaml')"
 TRL_SCRIPT = """
@@ -91,7 +91,7 @@ def main() -> None:
         seconds = take_turns(sides, options.rounds)
     medians = {name: statistics.median(rounds) for name, rounds in seconds.items()}
     ratios = {f"{name} / TRL": round(median / medians["TRL"], 2) for name, median in medians.items() if name != "TRL"}
-    print(json.dumps({**ratios, "rounds": {"seconds to step 1": summarize_rounds(seconds, float)}}))
+    print(json.dumps({f"{name}, s": median for name, median in medians.items()} | ratios))
 
 
 if __name__ == "__main__":

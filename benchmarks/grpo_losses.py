@@ -129,7 +129,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     }
     config = load_config(TrainConfig, settings)
     maker = RolloutCollector(config, run.rollouts, None, None, ())
-    job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), {}, None)
+    job = WorkerJob(config, run, NUM_STEPS, (NUM_STEPS,), None)
     train_worker(job, GivenData(rollouts=lambda: maker), torch.device("cpu"), rank=0, world_size=1)
     lines = [line for line in read_metrics(run.path) if "train/loss" in line]
     return {name: [line[f"train/{name}"] for line in lines] for name in ("loss", "grad_norm")}

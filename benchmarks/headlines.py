@@ -137,17 +137,6 @@ HEADLINES = (
         "tokens per second to pass on.",
     ),
     Headline(
-        title="Wait for the first step",
-        script="first_step",
-        quantity="seconds to step 1",
-        better="lower",
-        other="TRL",
-        measured="`raylm train` and a plain TRL script each start a LoRA run on a tiny model and a small file.",
-        depends_on_cpu="yes",
-        reason="A single CPU worker needs no Ray. With a GPU, or from Python, raylm also starts Ray and Ray Train, "
-        "and takes several times as long as TRL.",
-    ),
-    Headline(
         title="Start of a server",
         script="serve_overhead",
         quantity="seconds to start",

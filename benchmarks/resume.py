@@ -160,7 +160,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
                 number += 1
                 train_step(strategy, batches if turn else batches[:1], max_grad_norm=1.0, precision="fp32", step=number)
                 if writer is not None:
-                    writer.save(strategy.collect_pieces(), CheckpointMeta(number, {}))
+                    writer.save(strategy.collect_pieces(), CheckpointMeta(number))
             last = time.perf_counter()
             if writer is not None:
                 writer.wait()  # of the second checkpoint, no step follows: outside the measure

@@ -128,7 +128,7 @@ def train_rank(
     micro = config.training.micro_batch_size
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
-    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, {"setting": 1}, start_from)
+    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from)
     evaluation = None
     if config.data.eval:
         evaluation = lambda: list(rows.stream(plan, micro, rank=rank, world=world_size))[: 3 - rank]  # noqa: E731

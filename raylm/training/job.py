@@ -68,8 +68,6 @@ class WorkerJob:
     run: RunDir
     num_steps: int
     steps_per_epoch: tuple[int, ...]
-    fingerprint: dict[str, str]
-    """Digests of the inputs (fingerprint.py). Checkpoints store them."""
     start_from: AnyPath | None
     """The checkpoint to resume from."""
     start_time: float = field(default_factory=time.time)

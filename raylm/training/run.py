@@ -79,4 +79,5 @@ def run_training(
 
             # Export, now that the GPUs are free, and report.
             exported = export_trained_model(job, result)
+            EventsWriter(run.path).write("sending metrics to trackers")
         return report_run(run, result, exported)

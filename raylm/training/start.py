@@ -165,7 +165,6 @@ def _make_job(
         run=run,
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,
-        fingerprint=dict(attempt.fingerprint),
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
         reference_caches=make_reference_caches(config, run),

@@ -132,6 +132,6 @@ def test_models_that_cannot_be_scaled_are_refused() -> None:
 
 def test_dynamic_scaling_is_refused_for_packed_rows() -> None:
     base: Any = {"model.path": "m", "data.train": "d.json", "model.rope.type": "dynamic", "model.rope.factor": 2}
-    with pytest.raises(ConfigError, match="depend on the longest sequence of a batch"):
+    with pytest.raises(ConfigError, match="depend on a batch's longest sequence"):
         load_config(TrainConfig, {}, base)
     assert load_config(TrainConfig, {}, {**base, "data.packing": False}).model.rope is not None

@@ -277,7 +277,7 @@ def test_a_longer_run_adds_the_missing_steps_to_a_generation_batch(
         settings = ("rollout.steps_per_generation=2", f"training.max_steps={num_steps}")
         config = online_config(tiny_model_dir, tmp_path, functions, *settings)
         collector, _ = make_collector(config)
-        job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), {"setting": 1}, None)
+        job = WorkerJob(config, RunDir(tmp_path / "run"), num_steps, (4,), None)
         train_worker(job, GivenData(rollouts=lambda collector=collector: collector), CPU, rank=0, world_size=1)
         steps = feather.read_table(folder / "batch-000001.feather")["step"].to_pylist()
         assert steps == [2] * 4 + [3] * 4 * (num_steps - 3)
@@ -308,7 +308,7 @@ def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, An
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
-    job = WorkerJob(config, run, 2, (4,), {"setting": 1}, find_newest_checkpoint(run.checkpoints))
+    job = WorkerJob(config, run, 2, (4,), find_newest_checkpoint(run.checkpoints))
     assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
     return read_metrics(run.path)
 

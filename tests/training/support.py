@@ -163,7 +163,7 @@ def run_in_process(
             yield micro_batch
 
     stored = (Cache(str(run.reference), "model"),)
-    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, {}, start_from, reference_caches=stored)
+    job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from, reference_caches=stored)
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:

@@ -52,7 +52,7 @@ def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bo
 def write_checkpoint(run_dir: Path) -> Path:
     folder = run_dir / "checkpoints" / "step-00000001"
     folder.mkdir(parents=True)
-    (folder / META_FILE).write_text(json.dumps(asdict(CheckpointMeta(1, {}, attempts=read_attempts(run_dir)))))
+    (folder / META_FILE).write_text(json.dumps(asdict(CheckpointMeta(1, attempts=read_attempts(run_dir)))))
     return folder
 
 

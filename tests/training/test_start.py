@@ -77,7 +77,7 @@ def take_step(job: WorkerJob) -> None:
 
 def save(job: WorkerJob, step: int) -> Path:
     writer = CheckpointWriter(job.run.checkpoints, asynchronous=False, step_file=job.run.saved_step)
-    meta = CheckpointMeta(step, job.fingerprint, attempts=job.attempts)
+    meta = CheckpointMeta(step, attempts=job.attempts)
     writer.save({"weight": Piece(torch.zeros(1), 0, (1,))}, meta)
     return job.run.checkpoints / f"step-{step:08d}"
 

@@ -218,7 +218,7 @@ def test_only_the_best_trial_keeps_its_checkpoints(settings: dict[str, Any]) -> 
             controller.trial_dir(number) / "checkpoints", asynchronous=False, keep_last=1, keep_best=True
         )
         for step, loss in zip((2, 4), losses, strict=True):
-            writer.save({"w": Piece(torch.ones(2), 0, (2,))}, CheckpointMeta(step, {}, score=loss))
+            writer.save({"w": Piece(torch.ones(2), 0, (2,))}, CheckpointMeta(step, score=loss))
             controller.record_report(number, report(step, loss))
         controller.record_end(number, "finished")
     assert [path.parent.parent.name for path in controller.sweep_dir.rglob("step-*")] == ["0000", "0000"]

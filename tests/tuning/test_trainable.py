@@ -48,7 +48,7 @@ def save(run: Path, step: int, score: float | None) -> None:
     hidden = run / "new"
     folder = run / "checkpoints" / format_checkpoint_name(step)
     hidden.mkdir()
-    (hidden / "checkpoint.json").write_text(json.dumps(asdict(CheckpointMeta(step, {}, score=score))))
+    (hidden / "checkpoint.json").write_text(json.dumps(asdict(CheckpointMeta(step, score=score))))
     folder.parent.mkdir(exist_ok=True)
     hidden.rename(folder)
 

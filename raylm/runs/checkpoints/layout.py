@@ -48,7 +48,6 @@ class CheckpointMeta:
     """Content of checkpoint.json.
 
     step: number of optimizer steps done.
-    fingerprint: see `Attempt.fingerprint`.
     eval_loss: nats per token, None if the step was not evaluated.
     files: name -> `bytes` and `sha256`.
     shapes: name of a tensor -> its full shape.
@@ -60,7 +59,6 @@ class CheckpointMeta:
     """
 
     step: int
-    fingerprint: Mapping[str, str]
     eval_loss: float | None = None
     format: int = FORMAT
     files: dict[str, dict[str, Any]] = field(default_factory=dict)

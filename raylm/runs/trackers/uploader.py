@@ -22,7 +22,7 @@ from pydantic import JsonValue
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line, suggest_extra
-from raylm.runs.metrics import METRICS_FILE, EventsWriter, JsonlTail, read_metrics
+from raylm.runs.metrics import METRICS_FILE, JsonlTail, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
@@ -89,7 +89,6 @@ def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
     status = "failed"
     try:
         yield
-        EventsWriter(run_dir).write("sending metrics to trackers")
         status = "stopped" if RunDir(run_dir).stopped.is_file() else "finished"
     finally:
         for uploader in uploaders:

@@ -96,7 +96,6 @@ class Checkpoints(Callback):
         loss = run.metrics.get("eval/loss")
         meta = CheckpointMeta(
             run.step,
-            run.job.fingerprint,
             loss,
             score=score,
             metric=metric,

@@ -114,7 +114,7 @@ class RolloutEvaluation(Callback):
                 if name.startswith("model/")
             }
             torch.cuda.empty_cache()  # for engines that share the GPU
-            self._writer.save(pieces, CheckpointMeta(self._num_published, {}))
+            self._writer.save(pieces, CheckpointMeta(self._num_published))
             self._weights = PolicyWeights(run.step, self._folder / format_checkpoint_name(self._num_published))
             self._num_published += 1
         return self._weights

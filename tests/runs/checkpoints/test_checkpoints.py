@@ -31,7 +31,7 @@ STATE = {"model/w": torch.arange(6.0).reshape(2, 3), "optimizer/w/step": torch.t
 
 def _save(root: Path, step: int, loss: float | None = None) -> Path:
     pieces = {name: Piece(tensor, 0, tuple(tensor.shape)) for name, tensor in STATE.items()}
-    CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(step, {"seed": 1}, loss, score=loss))
+    CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(step, loss, score=loss))
     return root / f"step-{step:08d}"
 
 
@@ -39,7 +39,7 @@ def test_a_checkpoint_round_trips(tmp_path: Path) -> None:
     path = _save(tmp_path, 20, 0.5)
     assert path.name == "step-00000020"
     meta = read_meta(path)
-    assert (meta.step, meta.eval_loss, meta.fingerprint) == (20, 0.5, {"seed": 1})
+    assert (meta.step, meta.eval_loss) == (20, 0.5)
     loaded = open_state(path, meta)
     assert all(torch.equal(loaded[name], STATE[name]) for name in STATE)
     assert not list(tmp_path.glob(".step-*"))
@@ -86,8 +86,8 @@ from raylm.runs.checkpoints.state import Piece
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1_000_000, 1_000_000))  # the kernel refuses to write more
 writer = CheckpointWriter(Path(sys.argv[1]))
-writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1, fingerprint={}))
-writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2, fingerprint={}))
+writer.save({"a": Piece(torch.ones(200_000), 0, (200_000,))}, CheckpointMeta(step=1))
+writer.save({"a": Piece(torch.ones(400_000), 0, (400_000,))}, CheckpointMeta(step=2))
 try:
     writer.wait()
 except CheckpointError as error:
@@ -153,7 +153,7 @@ def test_copies_under_other_names_are_no_checkpoints(tmp_path: Path) -> None:
 def test_scores_of_another_metric_are_not_compared() -> None:
     """`checkpoint.metric` may change when a run resumes."""
     scores = [(2, 0.1, "eval/loss"), (4, 0.9, "eval/accuracy"), (6, 0.8, "eval/accuracy"), (8, 0.85, "eval/accuracy")]
-    metas = [CheckpointMeta(step, {}, score=score, metric=metric) for step, score, metric in scores]
+    metas = [CheckpointMeta(step, score=score, metric=metric) for step, score, metric in scores]
     best = select_best_checkpoint(metas)
     assert best
     assert best.step == 6
@@ -190,7 +190,7 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=3, token="t") for rank in range(3)]
     for rank in (0, 2, 1):
         assert find_newest_checkpoint(tmp_path) is None
-        writers[rank].save(_pieces_of_three(rank), CheckpointMeta(4, {}))
+        writers[rank].save(_pieces_of_three(rank), CheckpointMeta(4))
     for writer in writers:
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
@@ -208,12 +208,12 @@ def test_the_pieces_of_three_ranks_are_one_checkpoint(tmp_path: Path) -> None:
 def test_files_of_a_group_that_died_do_not_mix_in(tmp_path: Path) -> None:
     """Rank 1 of two has written its part, and rank 0 has died. The next group saves the same step."""
     dead = CheckpointWriter(tmp_path, rank=1, world_size=2, token="first")
-    dead.save({"a": Piece(torch.zeros(2), 2, (4,))}, CheckpointMeta(1, {}))
+    dead.save({"a": Piece(torch.zeros(2), 2, (4,))}, CheckpointMeta(1))
     dead.wait()
     assert len(list(tmp_path.iterdir())) == 1
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="second") for rank in (1, 0)]
     for rank, writer in ((1, writers[0]), (0, writers[1])):
-        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
+        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
         writer.wait()
     path = find_newest_checkpoint(tmp_path)
     assert path is not None
@@ -225,7 +225,7 @@ def test_a_rank_that_cannot_write_is_named_by_both(tmp_path: Path) -> None:
     writers = [CheckpointWriter(tmp_path, rank=rank, world_size=2, token="t") for rank in (0, 1)]
     (tmp_path / ".step-00000001.t" / format_state_file_name(1, 2)).mkdir(parents=True)
     for rank, writer in enumerate(writers):
-        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1, {}))
+        writer.save({"a": Piece(torch.ones(2), 2 * rank, (4,))}, CheckpointMeta(1))
     with pytest.raises(CheckpointError, match=r"cannot be written: .*directory"):
         writers[1].wait()
     with pytest.raises(CheckpointError, match=r"cannot be written: rank 1: .*directory"):
@@ -238,7 +238,7 @@ def test_what_changes_while_it_is_written_is_not_in_it(tmp_path: Path) -> None:
     weights = torch.zeros(3_000_000)
     writer = CheckpointWriter(tmp_path)
     for step in (1, 2):
-        writer.save({"a": Piece(weights, 0, (3_000_000,))}, CheckpointMeta(step, {}))
+        writer.save({"a": Piece(weights, 0, (3_000_000,))}, CheckpointMeta(step))
         weights += 1
     writer.wait()
     for step, value in ((1, 0.0), (2, 1.0)):
@@ -253,7 +253,7 @@ def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch:
     writer = CheckpointWriter(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", lambda thread: threads.append(thread))
-        writer.save(pieces, CheckpointMeta(1, {}))
+        writer.save(pieces, CheckpointMeta(1))
     for piece in pieces.values():
         piece.values.fill_(1)
     threads[0].start()
@@ -266,7 +266,7 @@ def test_constant_pieces_are_written_without_a_copy(tmp_path: Path, monkeypatch:
 def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
     for step, start in ((1, 1), (2, 0)):
         writer = CheckpointWriter(tmp_path)
-        writer.save({"a": Piece(torch.ones(2), start, (4,))}, CheckpointMeta(step, {}), last=True)
+        writer.save({"a": Piece(torch.ones(2), start, (4,))}, CheckpointMeta(step), last=True)
         writer.wait()
         path = tmp_path / f"step-{step:08d}"
         with pytest.raises(CheckpointError, match=r"lacks elements of a"):

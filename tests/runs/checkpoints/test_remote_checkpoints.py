@@ -20,7 +20,7 @@ def root(bucket: object) -> RemotePath:
 
 
 def save(writer: CheckpointWriter, value: float, *, step: int = 1, start: int = 0, size: int = 2) -> None:
-    writer.save({"a": Piece(torch.full((2,), value), start, (size,))}, CheckpointMeta(step, {}, score=value))
+    writer.save({"a": Piece(torch.full((2,), value), start, (size,))}, CheckpointMeta(step, score=value))
 
 
 def read_last(root: RemotePath) -> list[float]:

@@ -43,7 +43,7 @@ def attempt(first_step: int, changes: dict[str, Any], *, code: str = "") -> Atte
 def card_of(folder: Path, step: int, *attempts: Attempt) -> ModelCard:
     run = RunDir(folder)
     run.export.mkdir()
-    write_model_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, {}, attempts=attempts))
+    write_model_card(attempts[-1].load_config(), run, run.export, CheckpointMeta(step, attempts=attempts))
     return ModelCard.load(run.export / "README.md")
 
 

@@ -87,7 +87,6 @@ def train_online(
         run,
         config.training.max_steps or STEPS,
         (STEPS,),
-        {"setting": 1},
         start_from,
     )
     train_worker(

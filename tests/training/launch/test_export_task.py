@@ -50,7 +50,7 @@ def job(tiny_model_dir: Path, trained: Path, tmp_path: Path) -> WorkerJob:
     """A run whose workers have ended after step 2. Step 1 is its best."""
     run = shutil.copytree(trained, tmp_path / "run")
     config = make_config(tiny_model_dir, run, *BEST_OF_TWO, "export.enabled=true")
-    return WorkerJob(config, RunDir(run), 2, (2,), {}, None)
+    return WorkerJob(config, RunDir(run), 2, (2,), None)
 
 
 def assert_has_weights(export: Path, checkpoint: Path) -> None:
@@ -179,7 +179,7 @@ def make_lora_job(tmp_path: Path) -> WorkerJob:
     config = make_config(*settings, ONE_PASS)
     run_in_process(config, ROWS, attempts=(make_attempt(config),))
     config = make_config(*settings, ONE_PASS, "export.enabled=true")
-    return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), {}, None)
+    return WorkerJob(config, RunDir(tmp_path / "run"), 1, (1,), None)
 
 
 def test_a_base_that_was_replaced_during_training_is_not_merged(tmp_path: Path) -> None:

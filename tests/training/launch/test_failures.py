@@ -19,7 +19,7 @@ from tests.training.support import make_config
 
 @pytest.fixture
 def job(tmp_path: Path) -> WorkerJob:
-    return WorkerJob(make_config(tmp_path, tmp_path), RunDir(tmp_path), 1, (1,), {}, None)
+    return WorkerJob(make_config(tmp_path, tmp_path), RunDir(tmp_path), 1, (1,), None)
 
 
 def test_a_restart_helps_after_lost_processes_and_connections() -> None:

@@ -105,7 +105,7 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
         ]
         for step in range(steps)
     ]
-    run = Run(WorkerJob(config, RunDir(Path("unused")), steps, (), {}, None), strategy_of(config, world_size))
+    run = Run(WorkerJob(config, RunDir(Path("unused")), steps, (), None), strategy_of(config, world_size))
     module = run.strategy.module
     callbacks: list[Callback] = [Recorder()]
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:

@@ -26,7 +26,7 @@ def make_job(config: TrainConfig) -> WorkerJob:
     plan = make_plan(config, ROWS)
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(exist_ok=True)
-    return WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, {}, None)
+    return WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, None)
 
 
 def train_until_bad_data(rank: int, world_size: int, config: TrainConfig, bad_step: int) -> str:
