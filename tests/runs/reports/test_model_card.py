@@ -149,6 +149,7 @@ def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: p
     model = tmp_path / "model"
     run.mkdir(parents=True)
     model.mkdir()
+    (run / "config.yaml").touch()
     (run / "events.jsonl").write_text('{"phase": "starting Ray", "time": 17.5}\n')
     Probe([], [], [], run="/former/place", started=17.5, step=3).write(model)
     assert main(["runs", str(tmp_path / "runs"), "--of", str(model)]) == 0
