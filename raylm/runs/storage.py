@@ -17,7 +17,8 @@ from pathlib import Path
 from raylm.errors import RunDirError, StorageError
 from raylm.models.download import MODEL_CONFIGS
 from raylm.models.folder import find_exported_model
-from raylm.runs.metrics import EVENTS_FILE
+from raylm.runs.attempts import ATTEMPTS_FILE
+from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
 from raylm.utils.files import get_user_cache, write_atomically
 from raylm.utils.locks import lock_file, work_folder
@@ -85,14 +86,33 @@ def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None
     write_atomically(run.path / _VERSIONS_FILE, json.dumps(_list_versions(run)))
 
 
+def take_over(run: RunDir) -> None:
+    """Makes this attempt the stored run's only writer, which a file lock can't do across machines. Raises RunDirError
+    if another job has written to the run since `restore_history`."""
+    if not run.uri:
+        return
+    for name in (ATTEMPTS_FILE, EVENTS_FILE, METRICS_FILE):
+        stored, restored = (file.is_file() and file.read_bytes() for file in (run.store / name, run.path / name))
+        if stored != restored:
+            remedy = "Stop that job and start again, or choose another run.dir."
+            raise RunDirError(str(run.store), "was changed by another job while this one was starting.", remedy)
+    (run.store / MARKER).write_bytes(run.token.encode())
+
+
+def check_ownership(run: RunDir) -> None:
+    """Raises RunDirError if a newer attempt has taken over from this one."""
+    marker = run.store / MARKER
+    if run.uri and run.token and not (marker.is_file() and marker.read_text() == run.token):
+        raise RunDirError(str(run.store), "was deleted or taken over by a newer job.", "Give each job its own run.dir.")
+
+
 @contextmanager
 def keep_history_stored(run: RunDir) -> Iterator[None]:
-    """Takes over the stored run, and uploads its history until the block ends, even with an error."""
+    """Uploads the run's history until the block ends, even with an error."""
     if not run.uri:
         yield
         return
     store = run.store
-    (store / MARKER).write_bytes(run.token.encode())
     for name in json.loads((run.path / _VERSIONS_FILE).read_text()).keys() - _list_versions(run).keys():
         delete_path(store / name)  # this attempt has removed it, such as the previous one's failure.txt
     retry(upload_history, run)
@@ -124,14 +144,13 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
 def upload_history(run: RunDir) -> None:
     """Uploads what has changed in the driver's working copy. Any process on the driver's node may call it.
 
-    Raises StorageError, or RunDirError if the run was started again elsewhere: a file lock can't prevent that.
+    Raises StorageError, or RunDirError if the run was started again elsewhere.
     """
     if not run.uri:
         return
     store = run.store
     with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
-        if not (store / MARKER).is_file() or (store / MARKER).read_text() != run.token:
-            raise RunDirError(str(store), "was deleted or taken over by a newer job.", "Give each job its own run.dir.")
+        check_ownership(run)
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
         for name in sorted(current, key=lambda name: name == EVENTS_FILE):  # last, since it says that the run is done
@@ -146,11 +165,13 @@ def store_model(run: RunDir, folder: Path) -> str:
     so a partial upload can't be loaded."""
     target = run.store / folder.name
     if run.uri:
+        retry(check_ownership, run)
         retry(delete_model, target)
         if retry((target / "README.md").is_file):  # the user has written it
             delete_path(folder / "README.md")
         files = [path for path in folder.rglob("*") if path.is_file()]
         for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
+            retry(check_ownership, run)
             retry(copy_file, file, target / file.relative_to(folder).as_posix())
         if folder == run.export:
             retry(copy_file, run.exported_step, run.store / run.exported_step.name)

@@ -9,7 +9,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.utils.remote_path import AnyPath
+from raylm.utils.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
@@ -94,13 +94,13 @@ class WorkerJob:
 
     def read_start_step(self) -> int:
         """Returns the step of `start_from`, or 0 without a checkpoint."""
-        return read_meta(self.start_from).step if self.start_from else 0
+        return retry(read_meta, self.start_from).step if self.start_from else 0
 
     def read_window_start(self) -> "WindowStart":
         """Returns where the data begin that the steps after `start_from` need."""
         from raylm.data.batching.sampler import WindowStart
 
-        return WindowStart(*read_meta(self.start_from).window_start) if self.start_from else WindowStart()
+        return WindowStart(*retry(read_meta, self.start_from).window_start) if self.start_from else WindowStart()
 
 
 @dataclass(frozen=True, slots=True)

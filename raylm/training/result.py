@@ -24,7 +24,7 @@ from raylm.training.job import WorkerResult
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import format_path, get_basename
 from raylm.utils.formatting import format_labeled
-from raylm.utils.remote_path import AnyPath, delete_path, parse_path, to_location
+from raylm.utils.remote_path import AnyPath, delete_path, parse_path, retry, to_location
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -102,7 +102,7 @@ def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None
     model = (exported.export_dir or exported.adapter_dir) if exported else None
     write_end_event(run, result, model=model and format_path(model))
     write_run_report(run.path, uri=run.uri)
-    return _read_result(run)
+    return retry(_read_result, run)
 
 
 def report_finished_run(run: RunDir) -> TrainResult:

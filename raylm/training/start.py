@@ -15,10 +15,11 @@ from raylm.data.sources.resolve import name_files
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
-from raylm.runs.control import NO_IMPROVEMENT
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.fingerprint import fingerprint_content
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
+from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.training.auto_steps import describe_choice
 from raylm.training.datasets import PreparedData, make_reference_caches
@@ -57,7 +58,10 @@ def is_finished(resolved: ResolvedRun, run: RunDir, point: ResumePoint, data: Pr
     resolved = replace(resolved, config=config)
     attempt = _describe_attempt(resolved, point, data, number=last.number)
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
-    is_trained = point.step >= attempt.num_steps or end.get("reason") == NO_IMPROVEMENT
+    reason = end.get("reason")
+    has_same_callbacks = attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
+    is_ended_by_callback = has_same_callbacks and reason not in (None, REQUESTED, TIME_LIMIT)
+    is_trained = point.step >= attempt.num_steps or reason == NO_IMPROVEMENT or is_ended_by_callback
     wants_same_model = (
         attempt.score_name == last.score_name
         and attempt.settings["export"] == last.settings["export"]
@@ -83,6 +87,7 @@ def begin_attempt(
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
     job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
     _log_resume(job, point, earlier)
+    take_over(run)
     begin_run(config, run)
     set_stale_rollouts_aside(run, earlier, attempt)  # first, so that the next attempt does it after a kill
     append_attempt(run.path, attempt)

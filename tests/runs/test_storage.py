@@ -14,7 +14,9 @@ from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints import shard
 from raylm.runs.metrics import read_metrics
-from raylm.training.callbacks import Callback, Run
+from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import store_model
+from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.result import TrainResult
 from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path
@@ -148,6 +150,36 @@ def test_a_job_stops_when_a_newer_one_takes_over(train: Train, monkeypatch: pyte
     with pytest.raises(CheckpointError, match="taken over by a newer job"):
         train()
     assert list_stored_steps() == []
+
+
+def test_a_job_that_was_overtaken_while_starting_changes_nothing(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
+    metrics = parse_path(URI) / "metrics.jsonl"
+    monkeypatch.setattr("raylm.training.run.check_cluster", lambda *_: metrics.write_bytes(b"other job"))
+    with pytest.raises(RunDirError, match="changed by another job"):
+        train("training.resume=null")
+    assert metrics.read_bytes() == b"other job"
+
+
+@pytest.mark.usefixtures("bucket")
+def test_a_replaced_job_leaves_the_newer_export_alone(tmp_path: Path) -> None:
+    run = RunDir(tmp_path, "older", URI)
+    (run.store / ".raylm-run").write_bytes(b"newer")
+    (run.store / "export/config.json").write_bytes(b"newer")
+    with pytest.raises(RunDirError, match="taken over"):
+        store_model(run, run.export)
+    assert read_files(run.store / "export") == {"config.json": b"newer"}
+
+
+class GoodEnough(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.stop("good enough")
+
+
+def test_a_run_that_its_callback_ended_is_finished(train: Train, tmp_path: Path) -> None:
+    settings = (f"run.storage_path={tmp_path}", "export.enabled=false")
+    for _ in range(2):
+        assert train(*settings, f"training.callbacks=[{__name__}:GoodEnough]").steps == 1
+    assert train(*settings).steps == 3
 
 
 def test_a_prefix_with_other_files_is_never_overwritten(train: Train) -> None:

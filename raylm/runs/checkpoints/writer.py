@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from raylm.runs.checkpoints.state import Piece
 
 _POLL_S = 0.05
+MAX_FILE_BYTES = 50 * 10**9
+"""A larger shard is split into several files, because an S3 upload can have only 10,000 parts."""
 
 
 class CheckpointWriter:
@@ -151,13 +153,14 @@ class CheckpointWriter:
         name = self._name_shard(self._rank)
         receipt = folder / f"{name}.json"
         try:
-            entry = retry(self._write_shard, folder / name, tensors)
+            parts = _split_shard(name, tensors)
+            files = {file: retry(self._write_shard, folder / file, part) for file, part in parts.items()}
             retry(self._store_history)
         except Exception as error:
             with contextlib.suppress(OSError, RaylmError):
                 _write_json(receipt, {"error": str(error)})
             raise
-        retry(_write_json, receipt, {"files": {name: entry}, "shapes": shapes})
+        retry(_write_json, receipt, {"files": files, "shapes": shapes})
 
     def _write_shard(self, path: AnyPath, tensors: "dict[str, Tensor]") -> dict[str, int | str]:
         """Returns the shard's entry in `CheckpointMeta.files`."""
@@ -193,6 +196,17 @@ class CheckpointWriter:
         retry(_delete_unlisted_files, folder, meta)
         if isinstance(folder, Path):
             _rename_durably(folder, target.name)
+
+
+def _split_shard(name: str, tensors: "dict[str, Tensor]") -> "dict[str, dict[str, Tensor]]":
+    """Returns the tensors of each file, by file name."""
+    files: dict[str, dict[str, Tensor]] = {name: {}}
+    offset = 0
+    for key, tensor in tensors.items():
+        number = offset // MAX_FILE_BYTES
+        files.setdefault(f"part{number + 1}-{name}" if number else name, {})[key] = tensor
+        offset += tensor.nbytes
+    return files
 
 
 def _delete_leftovers(root: AnyPath) -> None:

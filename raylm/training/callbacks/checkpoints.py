@@ -12,8 +12,10 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED
+from raylm.runs.storage import check_ownership
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.interval import Interval
+from raylm.utils.remote_path import retry
 
 DEFAULT_INTERVAL_STEPS = 500
 MAX_UNSAVED_S = 1800.0
@@ -35,7 +37,7 @@ class Checkpoints(Callback):
         config = run.config.checkpoint
         if job.start_from:
             state = open_state(
-                job.start_from, read_meta(job.start_from), rank=strategy.rank, world_size=strategy.world_size
+                job.start_from, retry(read_meta, job.start_from), rank=strategy.rank, world_size=strategy.world_size
             )
             strategy.load_state(state)
             if run.scaler:
@@ -49,6 +51,8 @@ class Checkpoints(Callback):
         self._has_time_limit = job.is_trial or not config.has_interval
         self._saved_at = time.monotonic()
         self._is_only_for_time = False
+        if strategy.rank == 0:  # its writer deletes unfinished uploads
+            retry(check_ownership, job.run)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(

@@ -25,7 +25,7 @@ from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.utils.cluster import WORKER_ENVIRONMENT, get_results, is_on_cluster
 from raylm.utils.placement import Node, Placement, list_nodes
-from raylm.utils.remote_path import AnyPath
+from raylm.utils.remote_path import AnyPath, retry
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -48,7 +48,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 
     EventsWriter(job.run.path).write(EXPORTING)
     with record_failure(job.run):
-        checkpoint = select_checkpoint(job.config, job.run) or job.start_from
+        checkpoint = retry(select_checkpoint, job.config, job.run) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         # The workers have hashed the checkpoint that they started from, and all that they wrote.
         start_step = job.attempts[-1].first_step if job.attempts else 0

@@ -162,7 +162,7 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     if result is None:
         problem = "Ray Train ended the workers before they finished."
         raise TrainingError(str(job.run.store), problem, "Continue with training.resume=auto.")
-    wait_for_results(job.run, partial(_find_missing_result, job, result))
+    wait_for_results(job.run, partial(retry, _find_missing_result, job, result))
     return result
 
 

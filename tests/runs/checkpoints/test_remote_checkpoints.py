@@ -38,6 +38,16 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
         torch.testing.assert_close(ShardReader(tmp_path / "shard").read(name, 1, 2), tensor[1:])
 
 
+def test_a_large_shard_is_split_into_files(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.runs.checkpoints.writer.MAX_FILE_BYTES", 16)
+    tensors = {name: torch.full((2,), float(number)) for number, name in enumerate("abcde")}
+    pieces = {name: Piece(tensor, 0, (2,)) for name, tensor in tensors.items()}
+    CheckpointWriter(root, asynchronous=False).save(pieces, CheckpointMeta(1))
+    path = find_checkpoint(root, "last")
+    assert len(read_meta(path).files) == 3
+    torch.testing.assert_close(dict(open_state(path, read_meta(path))), tensors)
+
+
 def test_a_checkpoint_counts_only_with_all_shards_of_its_own_group(root: RemotePath) -> None:
     first, second = (CheckpointWriter(root, rank=rank, world_size=2, token="new") for rank in range(2))
     lost = CheckpointWriter(root, rank=1, world_size=2, token="lost", asynchronous=False)
