@@ -3,6 +3,7 @@
 import argparse
 import dataclasses
 import json
+import shlex
 from argparse import Namespace
 from typing import Any
 
@@ -109,7 +110,7 @@ def _export(options: Namespace) -> None:
     if options.push:
         print(f"repository      {result['repository']}")
     if not publishes and result["export_dir"]:
-        print(f"try it          raylm chat {result['export_dir']}")
+        print(f"try it          raylm chat {shlex.quote(result['export_dir'])}")
 
 
 def _print_kept_change(share: float | None) -> None:

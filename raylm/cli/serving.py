@@ -107,7 +107,7 @@ def _deploy(options: Namespace) -> None:
             applications = [dataclasses.asdict(each) for each in list_deployments(address, app_name)]
             _print_result({"applications": applications}, options)
         return
-    if not arguments or "=" in arguments[0]:
+    if not arguments or "=" in arguments[0].partition("://")[0]:
         raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status or --delete.")
     if options.dry_run:
         _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summarize(), options)

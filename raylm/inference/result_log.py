@@ -173,7 +173,7 @@ class ResultLog:
             raise RunDirError(
                 str(self._path), "was changed after it was written.", "Set overwrite=true, or choose another output."
             )
-        has_results = state and (num_bytes or (log.is_file() and log.stat().st_size))
+        has_results = state and (num_bytes or (not result and log.is_file() and log.stat().st_size))
         # Completions of prompts from the command line are always replaced.
         if overwrite or not has_results or list(state["run"]["input"]) == ["prompts"]:
             log.unlink(missing_ok=True)

@@ -9,7 +9,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
 from raylm.runs.attempts import read_attempts
-from raylm.runs.control import NO_IMPROVEMENT
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
     EventsWriter,
     JsonLine,
@@ -25,6 +25,7 @@ from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import format_path, get_basename
 from raylm.utils.formatting import format_labeled
 from raylm.utils.remote_path import AnyPath, delete_path, parse_path, retry, to_location
+from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -77,7 +78,8 @@ class TrainResult(ReadableResult):
     def __str__(self) -> str:
         rows = []
         if self.stopped:
-            change = " and a higher training.early_stopping_patience" if self.stopped == NO_IMPROVEMENT else ""
+            changes = {REQUESTED: "", TIME_LIMIT: "", NO_IMPROVEMENT: " and a higher training.early_stopping_patience"}
+            change = changes.get(self.stopped, " and other training.callbacks")
             advice = f"Continue with training.resume=auto{change}."
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
         labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
@@ -88,12 +90,12 @@ class TrainResult(ReadableResult):
             reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
             file = f"{format_path(self.run_dir)}/rejected.jsonl"
             rows.append(("rejected rows", f"{sum(rejected.values())} ({reasons}), listed in {file}"))
-        rows += [("run directory", format_path(self.run_dir)), ("report", format_path(self.report))]
+        rows += [("run directory", hide_secrets(self.run_dir)), ("report", format_path(self.report))]
         if self.export_dir:
             best = "" if self.exported_step == self.steps else f" of {self.steps}: the best one (checkpoint.metric)"
-            rows += [("exported step", f"{self.exported_step}{best}"), ("model", format_path(self.export_dir))]
+            rows += [("exported step", f"{self.exported_step}{best}"), ("model", hide_secrets(self.export_dir))]
         elif self.adapter_dir:
-            rows.append(("adapter", format_path(self.adapter_dir)))
+            rows.append(("adapter", hide_secrets(self.adapter_dir)))
         return format_labeled(rows)
 
 

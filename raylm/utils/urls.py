@@ -31,6 +31,7 @@ _HARMLESS = re.compile(r"\?((endpoint_override|region|revision|scheme|enable_tls
 """Options of object storage and the Hub that contain no secrets."""
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
 """Does not match a command for a model, such as /no_think."""
+_BUCKET_PATH = re.compile(r"(?:s3|gs|gcs|abfss?|hdfs):/(/[^?]+).*")
 _COMMANDS = ("agent", "rollout.agent")
 _SECRET_NAME = r"[\w.-]*(token|key|secret|password|passwd|pass|pwd|auth|authorization|credentials?|cookie)"
 _SECRET_OPTION = re.compile(rf"-{_SECRET_NAME}", re.IGNORECASE)
@@ -96,7 +97,7 @@ def hide_secrets(value: Any) -> Any:
 
 
 def hide_folders(value: Any) -> Any:
-    """Shortens the absolute paths in a JSON value that is published, because they name users and projects.
+    """Shortens the absolute paths and bucket URIs in a published JSON value, because they name users and projects.
 
     A path in the working directory becomes relative. Any other keeps its last part: `/home/ann/sft/export` becomes
     `sft/export`, and `/data/rows.jsonl` becomes `rows.jsonl`.
@@ -105,7 +106,7 @@ def hide_folders(value: Any) -> Any:
         return {key: hide_folders(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(hide_folders(inner) for inner in value)
-    match = _ABSOLUTE_PATH.fullmatch(value) if isinstance(value, str) else None
+    match = (_ABSOLUTE_PATH.fullmatch(value) or _BUCKET_PATH.fullmatch(value)) if isinstance(value, str) else None
     if match is None:
         return value
     path = Path(match[1])

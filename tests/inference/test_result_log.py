@@ -244,6 +244,15 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
         assert result_log.is_finished
     with pytest.raises(RunDirError, match="has results of a different run"):
         open_on("second", other_run)
+    parse_path(output).delete()
+    for machine in ("first", "second"):
+        with open_on(machine) as result_log:
+            result_log.add(next(missing(result_log, [3], 3)))
+            if machine == "second":
+                result_log.finish([0])
+    parse_path(output).delete()
+    with open_on("first") as result_log:
+        assert not result_log.is_finished, "a leftover log is no output"
     parse_path("s3://data/mine.jsonl").write_bytes(b"{}")
     with pytest.raises(RunDirError, match="raylm did not write it"):
         ResultLog("s3://data/mine.jsonl", RUN)

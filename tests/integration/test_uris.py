@@ -117,6 +117,11 @@ def test_unsupported_uri_is_refused(
     assert not list(tmp_path.rglob("s3*"))
 
 
+def test_deploy_does_not_take_a_uri_s_options_for_a_setting(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["deploy", "s3://data/model?region=us-east-1", "no_such_setting=1"]) == 2
+    assert "no_such_setting" in capsys.readouterr().err
+
+
 def test_path_with_a_colon_is_no_uri() -> None:
     assert load_config(raylm.UiConfig, {"folder": "/runs/12:/a"}).folder == "/runs/12:/a"
 

@@ -78,6 +78,7 @@ def before_step(patch: pytest.MonkeyPatch, step: int, action: Callable[[], objec
     patch.setattr(Heartbeat, "before_step", call)
 
 
+@pytest.mark.integration
 def test_another_machine_continues_with_the_history_and_the_best_checkpoint(train: Train, tmp_path: Path) -> None:
     store = parse_path(URI)
     at_checkpoint: dict[str, bytes] = {}
@@ -100,6 +101,8 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
     assert result.metrics_dataframe["train/loss"].count() == 3
     finished = read_files(store)
     assert "failure.txt" not in finished
+    assert f"{URI}/export" in finished["report.html"].decode()
+    assert b"s3://" not in finished["export/README.md"]
     assert train() == result
     assert read_files(store) == finished
 

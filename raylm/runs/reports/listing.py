@@ -206,7 +206,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
 def _find_export(run: AnyPath, events: Sequence[Mapping[str, Any]]) -> str | None:
     for folder, file in ((run / "export", "config.json"), (run / "adapter", "adapter_config.json")):
         if (folder / file).is_file():
-            return str(folder)
+            return str(hide_secrets(to_location(folder)))
     if not events:
         return None
     uri = str(events[-1].get("model") or "")
