@@ -247,7 +247,8 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
     parse_path(output).delete()
     for machine in ("first", "second"):
         with open_on(machine) as result_log:
-            result_log.add(next(missing(result_log, [3], 3)))
+            for batch in list(missing(result_log, [3], 2)):
+                result_log.add(batch)
             if machine == "second":
                 result_log.finish([0])
     parse_path(output).delete()
