@@ -411,8 +411,8 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     """Returns the settings that a run stores: without secrets, the temporary folder of a job, and the switches of a
     single command. With these switches, training with the run's config.yaml would replace its results."""
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
-    if config.run.storage_path and resolve_storage_uri(config):  # the working copy's path differs between machines
-        settings["run"]["dir"] = str(locate_run_dir(config).relative_to(_get_local_base(config.run.storage_path)))
+    if config.run.storage_path:  # the working copy's path differs between machines
+        settings["run"]["dir"] = config.run.dir.removeprefix(f"{_get_local_base(config.run.storage_path)}/")
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

@@ -173,6 +173,14 @@ def test_a_replaced_job_leaves_the_newer_export_alone(tmp_path: Path) -> None:
     assert read_files(run.store / "export") == {"config.json": b"newer"}
 
 
+def test_a_node_with_another_cache_folder_can_export(
+    train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before_step(monkeypatch, 1, lambda: monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "other-node")))
+    assert train("training.max_steps=1").export_dir == f"{URI}/export"
+    assert read_attempts(parse_path(URI))[0].settings["run"]["dir"] == "one"
+
+
 class GoodEnough(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         run.stop("good enough")

@@ -144,6 +144,9 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
 def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     """Wraps `trainer.fit()`. Ctrl-C stops with a checkpoint instead of aborting, and an elastic run counts only its own
     nodes. If training fails, marks the run as failed and raises the worker's own error."""
+    from ray.exceptions import RayError
+    from ray.train import TrainingFailedError
+
     keep_sigint_handler(trainer)
     if not is_on_cluster():
         skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it
@@ -152,7 +155,7 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     with record_failure(job.run), set_default_variables(_CONTROLLER_ENVIRONMENT):
         try:
             yield
-        except Exception as error:
+        except (TrainingFailedError, RayError) as error:
             raise _find_cause(error, job) from None
 
 
