@@ -60,7 +60,7 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     with pytest.raises(ConfigError, match="was a Python object"):
         raylm.replay(run, 1)
     longer["training.callbacks"] = [run_cells(CELL)["LogProcess"]]
-    with pytest.raises(CheckpointError, match=r'made with objective\.function="python:__main__\.loss"'):
+    with pytest.raises(CheckpointError, match=r'objective\.function was "python:__main__\.loss"'):
         raylm.train(run / "config.yaml", {**longer, "objective.function": lambda log_probs: -log_probs})
     with caplog.at_level("INFO", "raylm"):
         result = in_process.train(
