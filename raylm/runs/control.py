@@ -34,25 +34,14 @@ def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
 
 
 def is_paused(run_dir: Path, step: int) -> bool:
-    """Returns whether a run is paused after `step` steps. A run that was asked to stop does not pause."""
-    pause_step = read_pause_step(run_dir)
-    return pause_step is not None and step >= pause_step and not (run_dir / STOP_FILE).exists()
+    """Returns whether a trial must wait at its checkpoint of `step`. A trial that was asked to stop doesn't."""
+    pause_file = run_dir / PAUSE_FILE
+    return pause_file.is_file() and step >= int(pause_file.read_text()) and not (run_dir / STOP_FILE).exists()
 
 
-def read_pause_step(run_dir: Path) -> int | None:
-    """Returns the step after which a run pauses, or None."""
-    try:
-        return int((run_dir / PAUSE_FILE).read_text())
-    except FileNotFoundError:
-        return None
-
-
-def pause_at_step(run_dir: Path, step: int | None) -> None:
-    """Makes a run pause after `step` steps. None: lets it continue."""
-    if step is None:
-        (run_dir / PAUSE_FILE).unlink(missing_ok=True)
-    else:
-        write_atomically(run_dir / PAUSE_FILE, str(step))
+def pause_at_step(run_dir: Path, step: int) -> None:
+    """Makes a trial wait at its first checkpoint from `step` on."""
+    write_atomically(run_dir / PAUSE_FILE, str(step))
 
 
 @contextmanager

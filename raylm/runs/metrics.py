@@ -187,6 +187,12 @@ def read_metrics(run_dir: AnyPath) -> list[JsonLine]:
     return read_jsonl(run_dir / METRICS_FILE)
 
 
+def read_step_metrics(run_dir: Path, step: int) -> dict[str, float]:
+    """Returns the numbers that were logged at a step."""
+    metrics = {name: value for line in read_metrics(run_dir) if line["step"] == step for name, value in line.items()}
+    return {name: value for name, value in metrics.items() if isinstance(value, int | float) and name != "time"}
+
+
 def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
     """Returns metrics.jsonl with one row for each step, in which the lines of this step are joined."""
     import pandas as pd

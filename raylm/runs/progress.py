@@ -80,7 +80,7 @@ def show_phases(first: str) -> Iterator[Callable[[str], None]]:
 
 def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextManager[None]:
     """Shows the progress of a run until the block ends."""
-    return show_progress(_RunProgress(run_dir).read_lines, stream)
+    return show_progress(RunProgress(run_dir).read_lines, stream)
 
 
 def watch_export(run_dir: Path) -> AbstractContextManager[None]:
@@ -105,14 +105,16 @@ def _format_export(percent: int) -> str:
     return f"{EXPORTING}  [{bar:-<{_BAR_WIDTH}}] {percent}%"
 
 
-class _RunProgress:
+class RunProgress:
     """Reads the progress of a run from its files."""
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Path, *, trial: int | None = None) -> None:
+        """trial: the run's number in a sweep, which logs only its warnings."""
+        self._is_trial = trial is not None
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
         self._start = JsonlTail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
-        self._worker_log = WorkerLog()
+        self._worker_log = WorkerLog(f"trial {trial}: " if self._is_trial else "")
         self._started = time.monotonic()
         self._ended: float | None = None
         self._phase = STARTING
@@ -131,7 +133,8 @@ class _RunProgress:
         """Returns the progress in one line. Logs evaluation results as they arrive."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in [*self._start.read(), *self._events.read()]:
-            self._worker_log.show(event)
+            if "warning" in event or not self._is_trial:
+                self._worker_log.show(event)
             self._export_percent = event.get(EXPORT_PERCENT, self._export_percent)
             if "phase" in event:
                 self._begin_phase(event)
@@ -139,7 +142,7 @@ class _RunProgress:
             self._reward = line.get("train/reward", self._reward)
             if self._is_new(line, "train/loss"):
                 self._newest = line
-            if self._is_new(line, "eval/loss"):
+            if self._is_new(line, "eval/loss") and not self._is_trial:
                 _log_evaluation(line)
         return [self._format_progress()]
 
@@ -220,7 +223,7 @@ def _log_at_intervals(max_interval_s: float) -> Callable[[Sequence[str], bool], 
     def show(lines: Sequence[str], is_last: bool) -> None:
         nonlocal due, interval, phases, logged
         previous_phases = phases
-        phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines]
+        phases = [re.sub(r"\d+", "", line.partition("  ")[0]) for line in lines[:1]]
         if phases != previous_phases or (is_last and lines != logged) or time.monotonic() >= due:
             interval = min(2 * interval, max_interval_s)
             due = time.monotonic() + interval

@@ -84,9 +84,14 @@ class PreparedData:
 
     def reuse_for(self, config: TrainConfig) -> "PreparedData | None":
         """Returns this data for another run on the same tokens, such as a sweep's next trial. Returns None if that run
-        must read the windows again to count its steps."""
-        keys = {_compute_order_key(self.resolve_auto(settings)) for settings in (self.config, config)}
-        return None if self.streamed_order and len(keys) > 1 else replace(self, config=config)
+        packs its rows differently, or must read the windows again to count its steps."""
+        own = self.resolve_auto(self.config)
+        other = self.resolve_auto(config)
+        if (own.data.packing, own.packed_length) != (other.data.packing, other.packed_length):
+            return None
+        if self.streamed_order and _compute_order_key(own) != _compute_order_key(other):
+            return None
+        return replace(self, config=config)
 
     def write_summary(self, run: RunDir, report: DataReport) -> None:
         """Writes data.json: the counts of the training rows that were read, and the run's size."""

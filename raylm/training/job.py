@@ -79,7 +79,7 @@ class WorkerJob:
     """The attempts that have made `start_from`, and then this one."""
     replay: ReplaySpan | None = None
     is_trial: bool = False
-    """Whether the run is a trial of a sweep, whose `checkpoint.interval_steps` is the interval of its reports."""
+    """Whether the run is a sweep's trial, whose checkpoints are its reports."""
 
     @property
     def attempt_number(self) -> int:

@@ -47,10 +47,13 @@ class ResolvedRun:
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
 
-def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
+def resolve(
+    config: TrainConfig, *, needs_weights: bool = True, commits: Mapping[str, str] | None = None
+) -> ResolvedRun:
     """Resolves a configuration, and checks its settings, its files and their first rows. Raises RaylmError.
 
     needs_weights: False accepts model folders without weights, for `raylm plan`.
+    commits: Hub commits that are already pinned, so that all trials of a sweep use the same ones.
     """
     config = make_paths_absolute(config)
     check_settings(config)
@@ -60,7 +63,7 @@ def resolve(config: TrainConfig, *, needs_weights: bool = True) -> ResolvedRun:
     earlier = find_resumed_attempt(config, run)
     if earlier:
         config = pin_defaults(config, earlier)
-    pins = HubPins(earlier.commits if earlier else {})
+    pins = HubPins(earlier.commits if earlier else commits or {})
     train_sources, train_files = pins.pin_datasets(config.data.train, "data.train")
     eval_sources, eval_files = pins.pin_datasets(config.data.eval, "data.eval")
     data = config.data.model_copy(update={"train": train_sources, "eval": eval_sources})

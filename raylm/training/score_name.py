@@ -8,6 +8,7 @@ import re
 
 import numpy as np
 
+from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.data.tokenization.row_tokenizer import compute_row_digest
 from raylm.data.tokenization.table import TokenTable, gather_sequences
@@ -15,36 +16,59 @@ from raylm.runs.metrics import EVAL_ROLLOUT_METRICS
 from raylm.training.datasets import PreparedData
 from raylm.training.resolve import ResolvedRun
 
+_TASK_SCORE = re.compile("eval/(.+)/accuracy")
+
 
 def name_score(resolved: ResolvedRun, data: PreparedData) -> str:
     """Returns `checkpoint.metric` with a digest of its direction and its rows, such as `eval/loss@3f9a01c2d4e5b678`."""
     checkpoint = resolved.config.checkpoint
-    digest = compute_key(checkpoint.is_maximized, _digest_inputs(resolved, data))
+    digest = compute_key(checkpoint.is_maximized, digest_scored_rows(resolved.config, data), _digest_scoring(resolved))
     return f"{checkpoint.metric}@{digest[:16]}"
 
 
-def _digest_inputs(resolved: ResolvedRun, data: PreparedData) -> str:
-    """Covers only the metric's own inputs, so adding an unrelated dataset or task keeps the best checkpoint."""
-    config = resolved.config
+def digest_scored_rows(config: TrainConfig, data: PreparedData) -> str:
+    """Returns a digest of the rows and tokens, or the task's questions, that `checkpoint.metric` is measured on.
+
+    It covers nothing else, so adding an unrelated dataset or task keeps the best checkpoint.
+    """
     metric = config.checkpoint.metric
     if not metric.startswith("eval/"):
         return ""
-    if task := re.fullmatch("eval/(.+)/accuracy", metric):
+    if task := _TASK_SCORE.fullmatch(metric):
         from raylm.training.callbacks.tasks import digest_task
 
         return digest_task(config, task[1])
-    if config.rollout and data.prompts and (config.objective.is_online or metric in EVAL_ROLLOUT_METRICS):
-        rollout = config.rollout
-        code = {setting: digest for setting, digest in resolved.code.items() if setting.startswith("rollout.")}
-        weights = [source.weight for source in rollout.rewards]
-        return compute_key(_digest_rows(data.prompts), code, weights, rollout.max_tokens, rollout.max_turns)
+    if data.prompts and _scores_rollouts(config):
+        return _digest_rows(data.prompts)
     if data.evaluation is None:
         return ""
     table, _ = data.evaluation
     dataset_losses = [f"eval/{name}/loss" for name in config.data.eval_names]
     if metric in dataset_losses:
         table = table.take(table.weights.sources == dataset_losses.index(metric))
-    return compute_key(_digest_rows(table), resolved.code.get("objective.function"))
+    return _digest_rows(table)
+
+
+def _digest_scoring(resolved: ResolvedRun) -> str:
+    """Returns a digest of the prompt settings, rewards or custom loss that turn the rows into a score."""
+    config = resolved.config
+    metric = config.checkpoint.metric
+    if not metric.startswith("eval/"):
+        return ""
+    if task := _TASK_SCORE.fullmatch(metric):
+        from raylm.training.callbacks.tasks import is_chat_task
+
+        return compute_key(config.data.system, config.data.template_options) if is_chat_task(config, task[1]) else ""
+    if config.rollout and _scores_rollouts(config):
+        rollout = config.rollout
+        code = {setting: digest for setting, digest in resolved.code.items() if setting.startswith("rollout.")}
+        weights = [source.weight for source in rollout.rewards]
+        return compute_key(code, weights, rollout.max_tokens, rollout.max_turns)
+    return resolved.code.get("objective.function", "")
+
+
+def _scores_rollouts(config: TrainConfig) -> bool:
+    return config.objective.is_online or config.checkpoint.metric in EVAL_ROLLOUT_METRICS
 
 
 def _digest_rows(table: TokenTable) -> str:

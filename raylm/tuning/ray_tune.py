@@ -1,144 +1,149 @@
-"""Runs the trials of a sweep on Ray Tune. A searcher provides their plans, a stopper records their reports and
-stops them, and a callback records their ends.
+"""Runs a sweep's trials on Ray Tune, which calls the searcher and the scheduler.
 
-Tune gets neither the user's searcher nor a scheduler, because it would write them to `tuner.pkl`, and could not tell
-them about earlier attempts. The controller asks them instead.
+A resumed sweep is a new experiment. It begins with the earlier trials, which repeat their stored reports
+(trainable.py), so no pickle is ever restored.
 """
 
-import os
-import time
-from collections.abc import Mapping
-from typing import Any
+import logging
+import math
+import secrets
+import shutil
+from contextlib import suppress
+from functools import partial
 
 from ray import tune
-from ray.tune.experiment import Trial
 from ray.tune.search import Searcher
 
-from raylm.config.base import list_object_names
-from raylm.errors import last_line
-from raylm.runs.run_dir import RunDir
-from raylm.training.datasets import PreparedData
-from raylm.training.launch.ray_train import free_placement_group
-from raylm.tuning.controller import SweepController, TrialPlan
-from raylm.tuning.journal import TrialReport
+from raylm.errors import RaylmError
+from raylm.training.job import Resources
+from raylm.tuning.datasets import SweepData
+from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.resources import trains_in_actor
+from raylm.tuning.results import TUNE_FOLDER
+from raylm.tuning.search import build_searcher, read_suggestion
+from raylm.tuning.space import Settings
 from raylm.tuning.trainable import SweepTrial
+from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import TuneResult
+from raylm.tuning.tune_objects import build_scheduler
 from raylm.utils.cluster import HEAD, set_default_variables
 
 _TUNE_ENVIRONMENT = {
-    "RAY_AIR_NEW_OUTPUT": "0",  # otherwise it prints in spite of verbose=0
+    "RAY_AIR_NEW_OUTPUT": "0",  # or it prints despite verbose=0
+    "RAY_CHDIR_TO_TRIAL_DIR": "0",
     "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",
     "TUNE_DISABLE_SIGINT_HANDLER": "1",  # run.py handles signals
     "TUNE_PRINT_ALL_TRIAL_ERRORS": "0",
-    "TUNE_GLOBAL_CHECKPOINT_S": "3600",  # nothing is restored from Tune's own snapshots
-    "TUNE_DISABLE_STRICT_METRIC_CHECKING": "1",
 }
 
 
-def run_on_tune(controller: SweepController, data: Mapping[str, PreparedData], *, concurrency: int) -> None:
-    """Runs trials until the controller has no more. data: prepared datasets by `data_key`. Raises the error of a
-    searcher or scheduler."""
-    # The processes of trials run on the head node, because they only start workers and read files.
-    resources = tune.PlacementGroupFactory([{"CPU": 0, HEAD: 0.0001}])
-    trainable = tune.with_parameters(SweepTrial, data=dict(data), objects=list_object_names(controller.config))
+def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, concurrency: int) -> None:
+    """Runs trials until the search or the budget ends. Raises RaylmError, and errors of a searcher or scheduler."""
+    configs = recorder.configs
+    searcher = ResumingSearcher(recorder)
+    numbers = searcher.numbers
+    experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
+    shutil.rmtree(experiment.parent, ignore_errors=True)
+    logging.getLogger("ray.tune.tune").setLevel(logging.CRITICAL)  # it would list the failed trials once more
+    trainable = tune.with_parameters(SweepTrial, configs=configs, data=data, resources=resources)
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
-            tune.with_resources(trainable, resources),
+            tune.with_resources(trainable, partial(request_resources, configs, resources)),
             tune_config=tune.TuneConfig(
-                search_alg=_PlanSearcher(controller),
+                search_alg=searcher,
+                scheduler=build_scheduler(configs),
                 num_samples=-1,
                 max_concurrent_trials=concurrency,
                 reuse_actors=True,
-                trial_name_creator=_name_trial,
-                trial_dirname_creator=_name_trial,
+                trial_name_creator=lambda trial: f"{numbers[trial.trial_id]:04d}",
+                trial_dirname_creator=str,
             ),
             run_config=tune.RunConfig(
-                name=f"tune-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}",
-                storage_path=str(controller.sweep_dir / "ray"),
-                stop=_SweepStopper(controller),
-                callbacks=[_JournalCallback(controller)],
-                failure_config=tune.FailureConfig(max_failures=0),
-                checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),  # the run directory has them
+                name=experiment.name,
+                storage_path=str(experiment.parent),
+                stop=recorder.stopper,
+                callbacks=[recorder],
+                failure_config=tune.FailureConfig(max_failures=recorder.cluster.max_failures),
+                checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
                 verbose=0,
             ),
         )
+        (experiment / "tuner.pkl").unlink()  # it's only for `Tuner.restore`, and would hold the user's scheduler
         try:
             tuner.fit()
-        except tune.TuneError:
-            if controller.journal.error is not None:  # Tune reports it as a traceback
-                raise controller.journal.error from None
-            raise
-    for trial in controller.state.trials.values():
-        if trial.state == "running":  # stopped by the budget or a signal, and possibly killed
-            free_placement_group(RunDir(controller.trial_dir(trial.number)))
+        except tune.TuneError as error:
+            raise error.__context__ or error from None  # Tune turns a callback's error into text
 
 
-def _name_trial(trial: Trial) -> str:
-    return f"{trial.config['trial'].number:04d}-{trial.trial_id}"
+def request_resources(configs: TrialConfigs, resources: Resources, settings: Settings) -> tune.PlacementGroupFactory:
+    """Returns what a trial's actor holds: its worker's resources, or nothing if it only starts Ray Train's workers."""
+    with suppress(RaylmError):  # the trial reports it
+        config = configs.build(0, settings)
+        if trains_in_actor(config):
+            placement = config.cluster.placement
+            labels = [dict(placement.label_selector)] if placement.label_selector else None
+            return tune.PlacementGroupFactory([resources.per_worker | placement.bundle], bundle_label_selector=labels)
+    return tune.PlacementGroupFactory([{HEAD: 0.0001}])
 
 
-class _PlanSearcher(Searcher):
-    """Provides the plans of trials, which contain their settings."""
+class ResumingSearcher(Searcher):
+    """Wraps the sweep's searcher, like Tune's `ConcurrencyLimiter`, to suggest the earlier trials first.
 
-    def __init__(self, controller: SweepController) -> None:
-        super().__init__()
-        self._controller = controller
+    The searcher is asked for these trials too. If it suggests something else this time, that point is dropped, and the
+    searcher learns the trial's result from `add_evaluated_point`.
+    """
 
-    def suggest(self, trial_id: str) -> dict[str, TrialPlan] | str | None:
-        if plan := self._controller.start_next_trial():
-            return {"trial": plan}
-        return None if self._controller.has_more_trials() else Searcher.FINISHED  # after None, Tune asks again
+    def __init__(self, recorder: TrialRecorder) -> None:
+        super().__init__(metric=recorder.configs.metric, mode=recorder.configs.config.mode)
+        self._recorder = recorder
+        self._searcher = build_searcher(recorder.configs, recorder.trials.values())
+        self._suggested: set[str] = set()
+        self.numbers: dict[str, int] = {}
+        """Each trial's number, by Tune's id."""
 
-    def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
-        """Does nothing, because the callback has recorded the end."""
+    def __getstate__(self) -> dict[str, object]:
+        return {}  # Tune pickles its searcher, but never needs it back
+
+    def suggest(self, trial_id: str) -> Settings | str | None:
+        """Returns the next trial's settings. Raises ConfigError if they're outside the space."""
+        recorder = self._recorder
+        number = len(self.numbers)
+        is_new = number not in recorder.trials
+        if is_new and not recorder.may_add(number):
+            return Searcher.FINISHED
+        suggestion = self._searcher.suggest(trial_id)
+        if isinstance(suggestion, dict):
+            settings = read_suggestion(suggestion, recorder.configs.config.space)
+            if is_new:
+                recorder.add_trial(number, settings)
+            if settings == recorder.trials[number].settings:
+                self._suggested.add(trial_id)
+            else:
+                self._searcher.on_trial_complete(trial_id, error=True)
+        elif is_new or suggestion is None:
+            return suggestion
+        self.numbers[trial_id] = number
+        return recorder.trials[number].settings
+
+    def on_trial_result(self, trial_id: str, result: TuneResult) -> None:
+        """Passes a report on."""
+        if trial_id in self._suggested:
+            self._searcher.on_trial_result(trial_id, result)
+
+    def on_trial_complete(self, trial_id: str, result: TuneResult | None = None, error: bool = False) -> None:
+        """Passes on the trial's best report, by which it's ranked. A failed trial gets the worst value: without
+        one, TPE would try settings that diverge more often than others."""
+        trial = self._recorder.trials[self.numbers[trial_id]]
+        best = None if error else trial.find_best_report(self.mode)
+        if trial_id not in self._suggested:
+            with suppress(NotImplementedError, TypeError):  # not every searcher can learn this way
+                if best:
+                    self._searcher.add_evaluated_point(dict(trial.settings), best.value)
+        elif best:
+            self._searcher.on_trial_complete(trial_id, (result or {}) | best.to_result(self.metric))
+        else:
+            worst = math.inf if self.mode == "min" else -math.inf
+            self._searcher.on_trial_complete(trial_id, {self.metric: worst}, error=True)
 
     def save(self, checkpoint_path: str) -> None:
-        """Does nothing, because the journal is the state."""
-
-    def restore(self, checkpoint_path: str) -> None:
-        """Does nothing, because the journal is the state."""
-
-
-class _JournalCallback(tune.Callback):
-    """Records the ends of trials."""
-
-    def __init__(self, controller: SweepController) -> None:
-        self._controller = controller
-
-    def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **_: Any) -> None:
-        failure = trial.last_result.get("failure", "")
-        if failure:
-            state = "failed"
-        elif trial.last_result.get("ended"):
-            state = "finished"
-        else:
-            state = "stopped"
-        self._controller.record_end(
-            trial.config["trial"].number, state, failure, is_lost=trial.last_result.get("is_lost", False)
-        )
-
-    def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **_: Any) -> None:
-        number = trial.config["trial"].number
-        free_placement_group(RunDir(self._controller.trial_dir(number)))
-        self._controller.record_end(
-            number, "failed", last_line(trial.get_error() or "its process was lost"), is_lost=True
-        )
-
-
-class _SweepStopper(tune.Stopper):
-    """Records each report, and then stops the trial if the scheduler decides so. Stops all trials when the sweep is
-    over. Tune calls a stopper before its callbacks, so these would write a report only after the decision."""
-
-    def __init__(self, controller: SweepController) -> None:
-        self._controller = controller
-
-    def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
-        if not result.get("report"):
-            return False
-        number = result["config"]["trial"].number
-        self._controller.record_report(number, TrialReport(**result["report"]))
-        return not result["ended"] and self._controller.should_stop(number)
-
-    def stop_all(self) -> bool:
-        if self._controller.interrupted:  # here, because Tune accepts no result after it: the trials stay unfinished
-            self._controller.stop_running_trials()
-        return self._controller.is_over()
+        """Does nothing, because the trials' folders are the state."""

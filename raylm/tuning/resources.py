@@ -1,6 +1,5 @@
 """Resources of a sweep: how many trials run at a time, and whether the cluster can run one at all."""
 
-import logging
 import os
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -12,15 +11,21 @@ from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
+from raylm.optim.registry import get_optimizer_spec
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
 from raylm.utils.formatting import format_count
-from raylm.utils.placement import Demand, Node, Placement, can_grow, find_shortage, raise_or_wait, sum_resource
-
-logger = logging.getLogger(__name__)
+from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 
 DATA_CPUS = 1
-"""CPUs that each trial needs to tokenize its data, unless the sweep has prepared them."""
+"""CPUs that no trial holds, so that Ray Data's tasks can always run."""
+
+
+def trains_in_actor(config: TrainConfig) -> bool:
+    """Returns whether a trial trains in Tune's reused actor instead of on Ray Train. Process groups, compiled graphs
+    and paged optimizer state would outlive the trial, so they get processes of their own."""
+    is_paged = get_optimizer_spec(config.optimizer.name).paged
+    return config.strategy == "single" and not config.training.compile and not is_paged
 
 
 def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"]) -> int:
@@ -37,7 +42,7 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
             "Use fewer workers or CPUs, or set cluster.address in the base.",
         )
     trials = max(1, cores // (workers * cpus)) if concurrency == "auto" else concurrency
-    return max(cores, trials * (workers * cpus + DATA_CPUS))
+    return max(cores, trials * workers * cpus + DATA_CPUS)
 
 
 def plan_resources(
@@ -74,8 +79,6 @@ def plan_resources(
         )
         if _count_engine_gpus(configs[0]):  # the workers of waiting trials would take the GPUs of the engines
             raise shortage
-        if can_grow(nodes):
-            logger.warning("A trial fails if it waits longer than cluster.start_timeout_s for its nodes.")
     raise_or_wait(shortage, nodes)
     return replace(resources, shares_nodes=num_trials > 1), num_trials
 
@@ -87,13 +90,13 @@ def _find_trial_shortage(
     workers = resources.num_workers
     assert isinstance(workers, int)
     remedy = "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS."
-    demands = [
-        Demand("worker", workers, resources.per_worker, config.cluster.placement, "resources", remedy, workers),
-        Demand("data task", 1, {"CPU": DATA_CPUS}, Placement(), "resources", remedy),
-    ]
+    demands = [Demand("worker", workers, resources.per_worker, config.cluster.placement, "resources", remedy, workers)]
     if _count_engine_gpus(config):
         demands += list_rollout_demands(config, resources)
-    return find_shortage([replace(demand, count=num_trials * demand.count) for demand in demands], nodes)
+    demands = [replace(demand, count=num_trials * demand.count) for demand in demands]
+    return find_shortage(
+        [*demands, Demand("data task", 1, {"CPU": DATA_CPUS}, Placement(), "resources", remedy)], nodes
+    )
 
 
 def _count_engine_gpus(config: TrainConfig) -> int:

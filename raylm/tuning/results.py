@@ -4,21 +4,21 @@ import csv
 import io
 import json
 import logging
-import time
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
 from raylm.errors import CheckpointError, RaylmError
-from raylm.runs.checkpoints.layout import find_checkpoint
+from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
-from raylm.tuning.journal import SweepState, Trial, TrialReport
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_labeled
@@ -26,19 +26,21 @@ from raylm.utils.urls import hide_secrets
 
 if TYPE_CHECKING:
     import pandas as pd
+    from ray.tune import ResultGrid
 
 logger = logging.getLogger(__name__)
 
 BEST_FILE = "best.yaml"
 BEST_LINK = "best"
 RESULTS_FILE = "results.csv"
+TUNE_FOLDER = "ray"
 
 
 @dataclass(frozen=True, slots=True)
 class SweepResult(ReadableResult):
     """Results of a sweep. The fields about the best trial are None or empty if no trial reported a finite value.
 
-    metric: name of the metric by which trials are compared.
+    metric, mode: the metric by which trials are compared, and `min` or `max`.
     best: number of the best trial.
     value, step: the metric and the step of its best report.
     settings: its hyperparameters, by dotted key.
@@ -57,17 +59,28 @@ class SweepResult(ReadableResult):
 
     sweep_dir: str
     metric: str
-    best: int | None
-    value: float | None
-    step: int | None
-    settings: dict[str, Any]
-    checkpoint: str | None
-    best_config: str | None
-    export_dir: str | None
+    mode: str
     states: dict[str, int]
     results: str
     interrupted: bool
-    seconds: float
+    seconds: float = 0.0
+    best: int | None = None
+    value: float | None = None
+    step: int | None = None
+    settings: dict[str, Any] = field(default_factory=dict)
+    checkpoint: str | None = None
+    best_config: str | None = None
+    export_dir: str | None = None
+
+    @property
+    def result_grid(self) -> "ResultGrid":
+        """Ray Tune's view of the trials, in order. `scope="all"` ranks them by their best report, as raylm does."""
+        from ray.tune import ExperimentAnalysis, ResultGrid
+
+        (experiment,) = Path(self.sweep_dir, TUNE_FOLDER).glob("tune-*")
+        analysis = ExperimentAnalysis(experiment, default_metric=self.metric, default_mode=self.mode)
+        analysis.trials.sort(key=str)
+        return ResultGrid(analysis)
 
     @property
     def trials_dataframe(self) -> "pd.DataFrame":
@@ -78,8 +91,7 @@ class SweepResult(ReadableResult):
         return pd.read_csv(self.results, keep_default_na=False, na_values=[""])
 
     def __str__(self) -> str:
-        states = ", ".join(f"{count} {state}" for state, count in self.states.items())
-        rows = [("sweep", self.sweep_dir), ("trials", states), ("results", self.results)]
+        rows = [("sweep", self.sweep_dir), ("trials", describe_states(self.states)), ("results", self.results)]
         if self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
@@ -91,63 +103,54 @@ class SweepResult(ReadableResult):
         return format_labeled(rows)
 
 
-@dataclass(frozen=True, slots=True)
-class _BestFiles:
-    """Paths of the best trial's configuration, checkpoint and exported model, as far as they exist."""
-
-    config: str | None = None
-    checkpoint: str | None = None
-    export_dir: str | None = None
-
-
-def finish_sweep(trial_configs: TrialConfigs, state: SweepState, *, interrupted: bool, started: float) -> SweepResult:
-    """Writes the results of a sweep and returns their paths."""
-    rows = build_result_rows(trial_configs, state)
+def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupted: bool) -> SweepResult:
+    """Writes results.csv, best.yaml and the link to the best trial, and exports its model."""
+    sweep_dir = configs.sweep_dir
+    mode = configs.config.mode
+    rows = [_build_row(configs, trial) for trial in rank_trials(trials, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
     writer.writerows(rows)
-    results = trial_configs.sweep_dir / RESULTS_FILE
-    write_atomically(results, text.getvalue())  # first, so that the table exists even if the export fails
-    trial, report = state.find_best(trial_configs.config.mode) or (None, None)
-    best_files = _BestFiles()
-    if trial and report:
-        best_files = _keep_best(trial_configs, trial, report)
-    return SweepResult(
-        sweep_dir=str(trial_configs.sweep_dir),
-        metric=trial_configs.metric,
-        best=trial.number if trial else None,
-        value=report.value if report else None,
-        step=report.step if report else None,
-        settings=dict(trial.settings) if trial else {},
-        checkpoint=best_files.checkpoint,
-        best_config=best_files.config,
-        export_dir=best_files.export_dir,
-        states=dict(Counter(trial.state for trial in state.trials.values())),
-        results=str(results),
-        interrupted=interrupted,
-        seconds=round(time.monotonic() - started, 1),
-    )
+    write_atomically(sweep_dir / RESULTS_FILE, text.getvalue())
+    prune_trials(configs, trials)
+    for name in (BEST_FILE, BEST_LINK):
+        (sweep_dir / name).unlink(missing_ok=True)
+    states = Counter[str](trial.state for trial in trials)
+    result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), str(sweep_dir / RESULTS_FILE), interrupted)
+    best = find_best(trials, mode)
+    return _add_best(result, configs, *best) if best else result
 
 
-def _keep_best(trial_configs: TrialConfigs, trial: Trial, report: TrialReport) -> _BestFiles:
-    """Writes best.yaml, makes `best` a link to the best trial, and exports its model if `export_best` is set."""
-    path = trial_configs.sweep_dir / BEST_FILE
-    link = trial_configs.sweep_dir / BEST_LINK
+def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:
+    """Deletes the checkpoints of completed trials, except the best one's. A trial that's still unfinished doesn't count
+    as the best, because it may yet fail."""
+    if configs.config.keep == "all":
+        return
+    completed = [trial for trial in trials if trial.state in ("finished", "stopped")]
+    for trial in rank_trials(completed, configs.config.mode)[1:]:
+        run = RunDir(configs.trial_dir(trial.number))
+        for checkpoint in list_checkpoints(run.checkpoints):
+            remove_checkpoint(checkpoint)
+
+
+def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: TrialReport) -> SweepResult:
+    path = configs.sweep_dir / BEST_FILE
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_atomically(path, heading + dump_yaml(make_inputs_absolute(trial_configs.merge(trial.settings))))
-    link.unlink(missing_ok=True)
-    link.symlink_to(trial_configs.trial_dir(trial.number).relative_to(trial_configs.sweep_dir))
-    run = RunDir(link)
+    write_atomically(path, heading + dump_yaml(make_inputs_absolute(configs.merge(trial.settings))))
+    run_dir = configs.trial_dir(trial.number)
+    link = RunDir(configs.sweep_dir / BEST_LINK)
+    link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))
+    result = replace(
+        result, best=trial.number, value=report.value, step=report.step, settings=trial.settings, best_config=str(path)
+    )
     try:
-        checkpoint = str(find_checkpoint(run.checkpoints, "best"))
+        checkpoint = find_checkpoint(link.checkpoints, "best")
     except CheckpointError as error:
         logger.warning("%s", error)
-        return _BestFiles(str(path))
-    if not trial_configs.config.export_best:
-        return _BestFiles(str(path), checkpoint)
-    has_model = _export_best(trial_configs.trial_dir(trial.number))
-    return _BestFiles(str(path), checkpoint, str(run.export) if has_model else None)
+        return result
+    has_model = configs.config.export_best and not result.interrupted and _export_best(run_dir)
+    return replace(result, checkpoint=str(checkpoint), export_dir=str(link.export) if has_model else None)
 
 
 def _export_best(run_dir: Path) -> bool:
@@ -164,23 +167,18 @@ def _export_best(run_dir: Path) -> bool:
         return False
 
 
-def build_result_rows(trial_configs: TrialConfigs, state: SweepState) -> list[dict[str, Any]]:
-    """Returns a row for each trial, the best first."""
-    rows = []
-    for trial in state.rank_trials(trial_configs.config.mode):
-        best = trial.find_best_report(trial_configs.config.mode)
-        last = trial.last
-        row: dict[str, Any] = {
-            "trial": trial.number,
-            "state": trial.state,
-            "value": best and best.value,
-            "step": best and best.step,
-            "last_value": last and last.value,
-            "last_step": last and last.step,
-            "tokens": last.tokens if last else 0,
-        }
-        for key in trial_configs.config.space:
-            value = trial.settings.get(key)
-            row[key] = json.dumps(value) if isinstance(value, list | dict | bool) else value
-        rows.append({**row, "reason": trial.reason})
-    return rows
+def _build_row(configs: TrialConfigs, trial: Trial) -> dict[str, object]:
+    best = trial.find_best_report(configs.config.mode)
+    row: dict[str, object] = {
+        "trial": trial.number,
+        "state": trial.state,
+        "value": best and best.value,
+        "step": best and best.step,
+        "last_value": trial.last.value if trial.reports else None,
+        "last_step": trial.last.step or None,
+        "tokens": trial.last.tokens,
+    }
+    for key in configs.config.space:
+        value = trial.settings.get(key)
+        row[key] = json.dumps(value) if isinstance(value, list | dict | bool) else value
+    return {**row, "reason": trial.reason}

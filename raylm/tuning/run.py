@@ -1,48 +1,37 @@
 """Runs a sweep from its configuration to its best model: the driver's side of `raylm.sweep`."""
 
-import logging
 import os
+import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylm.config.load import Overrides, load_config, to_yaml
-from raylm.config.sweep import SweepConfig, TuneObject
-from raylm.config.train import TrainConfig
+from raylm.config.sweep import SweepConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, count_needed_rows
 from raylm.data.sources.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
-from raylm.training.resolve import resolve
-from raylm.tuning.controller import SweepController
-from raylm.tuning.journal import JOURNAL_FILE, Journal, SweepState, read_journal
-from raylm.tuning.progress import SweepProgress
+from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
-from raylm.tuning.search import Search
-from raylm.tuning.trial_configs import TrialConfigs, compute_data_key
-from raylm.utils.cluster import connect_to_ray, is_local
+from raylm.tuning.trial_configs import Samples, TrialConfigs
+from raylm.tuning.trials import read_trials
+from raylm.utils.cluster import connect_to_ray, connect_when_needed, is_local
 from raylm.utils.files import write_atomically
 from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.utils.urls import hide_secrets, to_local_path
 
-if TYPE_CHECKING:
-    from raylm.training.datasets import PreparedData
-
-logger = logging.getLogger(__name__)
-
 SWEEP_FILE = "sweep.yaml"
 MARKER = ".raylm-sweep"
 """File that marks the folder of a sweep, because other tools also write a `sweep.yaml`. The driver locks it."""
-_MAX_DATASETS = 16
-"""Maximum number of datasets that are prepared before the first trial. Trials prepare others themselves."""
 _DATE = "data.date"
 
 
@@ -61,42 +50,31 @@ class SweepOutline:
     first: list[dict[str, Any]]
 
 
-@dataclass(frozen=True, slots=True)
-class _CheckedSweep:
-    """A sweep that has passed all checks that need no Ray.
-
-    configs: the training configurations that were checked: all points of a grid, or else a sample of the search space.
-    """
-
-    trial_configs: TrialConfigs
-    search: Search
-    configs: list[TrainConfig]
-
-
 def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
-    """Makes all checks of a sweep without starting it. source: file of the configuration, for error messages. Raises
+    """Checks a sweep and its data without starting it. source: file of the configuration, for error messages. Raises
     RaylmError."""
-    sweep_dir = _resolve_sweep_dir(config)
-    _check_unused(sweep_dir)
-    checked = _check(config, sweep_dir, source)
-    trials = checked.search.num_trials
-    suggestions = [checked.search.suggest(number, SweepState()) for number in range(min(trials or 8, 8))]
-    settings = [suggestion for suggestion in suggestions if suggestion is not None]
-    return SweepOutline(str(sweep_dir), checked.trial_configs.metric, config.mode, trials, settings)
+    sweep_dir = _locate_new_sweep(config)
+    configs, samples = _check(config, sweep_dir, source)
+    from raylm.tuning.datasets import SweepData
+    from raylm.tuning.search import count_trials, preview_trials
+
+    with (
+        _name_file_in_errors(source),
+        connect_when_needed(samples[0][1].config.cluster.address, num_cpus=os.cpu_count() or 1),
+        tempfile.TemporaryDirectory() as scratch,
+    ):
+        SweepData(samples, Path(scratch))
+    return SweepOutline(str(sweep_dir), configs.metric, config.mode, count_trials(configs), preview_trials(configs))
 
 
 def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
     """Runs a new sweep. source: file of the configuration, for error messages. Raises RaylmError; errors in the
     configuration are found before Ray starts."""
-    sweep_dir = _resolve_sweep_dir(config)
-    _check_unused(sweep_dir)
-    checked = _check(config, sweep_dir, source)
+    sweep_dir = _locate_new_sweep(config)
+    configs, samples = _check(config, sweep_dir, source)
     with lock_file(sweep_dir / MARKER):
         _check_unused(sweep_dir)  # another sweep may have started there meanwhile
-        # A sweep that ended before its first trial left a journal with its own working directory.
-        (sweep_dir / JOURNAL_FILE).unlink(missing_ok=True)
-        _write_config(sweep_dir, checked.trial_configs.config)
-        return _run(checked, source, retry_failed=False)
+        return _run(configs, samples, source, retry_failed=False)
 
 
 @contextmanager
@@ -106,8 +84,8 @@ def copy_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> Iter
     if not loaded.objects:
         yield config
         return
-    loaded.check_without_rows(lambda checked: outline_sweep(checked, source))
-    sweep_dir = _resolve_sweep_dir(config)
+    sweep_dir = _locate_new_sweep(config)
+    loaded.check_without_rows(lambda checked: _check(checked, sweep_dir, source))
     folder = CopyFolder(sweep_dir / COPIES_FOLDER)
     max_rows = None
     if config.space.keys().isdisjoint(("data.max_rows", "data.sample")):
@@ -136,7 +114,7 @@ def _check_unused(sweep_dir: Path) -> None:
     if not (sweep_dir / MARKER).is_file():
         if not sweep_dir.is_dir() or any(sweep_dir.iterdir()):
             raise RunDirError(str(sweep_dir), "is not empty and contains no sweep.", "Choose another dir.")
-    elif read_journal(sweep_dir).trials:
+    elif any(sweep_dir.glob("trials/*")):
         raise RunDirError(
             str(sweep_dir),
             "contains another sweep.",
@@ -155,7 +133,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
-    read_journal(folder)  # refuses a sweep of another format, whose settings may have other names
+    trials = read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
     resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
     # The first start has added it to the base.
@@ -163,37 +141,31 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
         resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})
     check_same_sweep(original, resumed, str(folder))
     check_functions(original, resumed)
-    with lock_file(folder / MARKER):
-        state = read_journal(folder)
-        # Relative paths in the configuration belong to the folder where the sweep was started. That of a job is `.`.
-        # It is empty if the sweep has ended before its first attempt.
-        with chdir(state.folder if os.path.isdir(state.folder) else "."):
-            checked = _check(resumed, folder, str(file))
-            _write_config(folder, resumed)
-            return _run(checked, str(file), retry_failed=retry_failed)
+    working_dir = next((trial.working_dir for trial in trials.values() if os.path.isdir(trial.working_dir)), ".")
+    with lock_file(folder / MARKER), chdir(working_dir):
+        configs, samples = _check(resumed, folder, str(file))
+        return _run(configs, samples, str(file), retry_failed=retry_failed)
 
 
-def _write_config(sweep_dir: Path, config: SweepConfig) -> None:
-    tree = config.model_dump(mode="json", exclude_unset=True)
-    write_atomically(sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
-
-
-def _resolve_sweep_dir(config: SweepConfig) -> Path:
+def _locate_new_sweep(config: SweepConfig) -> Path:
     check_shared_folder(config.dir, "dir")
-    return Path(os.path.abspath(Path(config.dir).expanduser()))
+    sweep_dir = Path(os.path.abspath(Path(config.dir).expanduser()))
+    _check_unused(sweep_dir)
+    return sweep_dir
 
 
-def _check(config: SweepConfig, sweep_dir: Path, source: str) -> _CheckedSweep:
-    """Makes all checks of a sweep that are possible before Ray starts."""
+def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Samples]:
+    """Makes all checks that need neither Ray nor the tokenized data."""
     with _name_file_in_errors(source):
-        trial_configs = TrialConfigs(config, sweep_dir)
-        _check_urls(trial_configs.config)
-        if isinstance(config.scheduler, TuneObject):
-            from raylm.tuning.tune_scheduler import check_scheduler
+        configs = TrialConfigs(config, sweep_dir)
+        _check_urls(configs.config)
+        samples = configs.check()
+        from raylm.tuning.search import preview_trials
+        from raylm.tuning.tune_objects import build_scheduler
 
-            check_scheduler(trial_configs)
-        configs = trial_configs.check()
-        return _CheckedSweep(trial_configs, Search(trial_configs), configs)
+        build_scheduler(configs)
+        preview_trials(configs)
+        return configs, samples
 
 
 def _check_urls(config: SweepConfig) -> None:
@@ -218,54 +190,26 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
         raise type(error)(f"{source}: {error.where}", error.problem, error.remedy) from None
 
 
-def _run(checked: _CheckedSweep, source: str, *, retry_failed: bool) -> SweepResult:
+def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool) -> SweepResult:
+    from raylm.tuning.datasets import SweepData
+    from raylm.tuning.ray_tune import run_on_tune
+    from raylm.tuning.recorder import TrialRecorder
+
     started = time.monotonic()
-    trial_configs = checked.trial_configs
-    config = trial_configs.config
-    address = checked.configs[0].cluster.address
-    num_cpus = count_local_cpus(checked.configs, config.max_concurrent_trials) if is_local(address) else 1
-    with (
-        closing(Journal(trial_configs.sweep_dir)) as journal,
-        connect_to_ray(address, num_cpus=num_cpus),
-        work_folder(trial_configs.sweep_dir / "copied-rows") as scratch,
-    ):
-        nodes = list_nodes()
+    config = configs.config
+    tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
+    write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
+    runs = [resolved.config for _, resolved in samples]
+    cluster = runs[0].cluster
+    num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if is_local(cluster.address) else 1
+    with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.sweep_dir / "data") as scratch:
         with _name_file_in_errors(source):
-            resources, concurrency = plan_resources(
-                checked.configs, config.resources, config.max_concurrent_trials, nodes
-            )
-        controller = SweepController(trial_configs, checked.search, journal, resources, retry_failed=retry_failed)
-        if controller.has_more_trials():
-            from raylm.tuning.ray_tune import run_on_tune
-
-            warn_if_stop_is_short()
-            data = _prepare_datasets(trial_configs, checked.configs, scratch)
-            with (
-                closing(controller),
-                on_first_signal(controller.interrupt),
-                show_progress(SweepProgress(controller).format_lines),
-            ):
-                run_on_tune(controller, data, concurrency=concurrency)
-        else:
-            logger.info("there are no more trials to run")
-        result = finish_sweep(trial_configs, journal.state, interrupted=controller.interrupted, started=started)
-    if controller.error is not None:  # after the results, which are those of the trials so far
-        raise controller.error
-    return result
-
-
-def _prepare_datasets(
-    trial_configs: TrialConfigs, configs: Sequence[TrainConfig], scratch: Path
-) -> dict[str, "PreparedData"]:
-    """Prepares each dataset of the trials once, and returns them by key. scratch: see `prepare_data`."""
-    from raylm.training.checks.run import check_before_start
-    from raylm.training.datasets import prepare_data
-
-    data = {}
-    for config in list({compute_data_key(config): config for config in configs}.values())[:_MAX_DATASETS]:
-        resolved = check_before_start(resolve(config))
-        key = compute_data_key(resolved.config)
-        folder = trial_configs.sweep_dir / "data" / key
-        folder.mkdir(parents=True, exist_ok=True)
-        data[key] = prepare_data(resolved, folder, scratch)
-    return data
+            resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
+            check_trial_nodes(runs, resources, scratch)
+            data = SweepData(samples, scratch)
+            recorder = TrialRecorder(configs, cluster, data.scored_rows, retry_failed=retry_failed)
+        warn_if_stop_is_short()
+        with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
+            run_on_tune(recorder, data, resources, concurrency)
+        result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)
+    return replace(result, seconds=round(time.monotonic() - started, 1))

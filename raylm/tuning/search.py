@@ -1,122 +1,129 @@
-"""Search algorithms, which choose the hyperparameters of trials.
+"""The searcher that Ray Tune asks for each trial's settings: a grid, random points, Optuna, or the user's own."""
 
-Settings are a function of the seed, the number of the trial and the reports of other trials. So there is no state to
-save, and a resumed sweep chooses the same settings as one without interruption. tune_searcher.py does the same
-for a searcher of Ray Tune.
-"""
-
+import itertools
 import random
 import zlib
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
 
+import optuna
 from pydantic import JsonValue
+from pydantic_core import to_jsonable_python
+from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher
+from ray.tune.search.optuna import OptunaSearch
+from ray.tune.search.sample import Domain
+from ray.tune.search.variant_generator import generate_variants
 
-from raylm.config.search_space import DimensionConfig
+from raylm.config.base import detach_objects
+from raylm.config.search_space import DimensionConfig, build_distribution, convert_to_builtins
 from raylm.config.sweep import TuneObject
-from raylm.tuning.journal import SweepState, Trial
-from raylm.tuning.space import Settings, build_point, sample_point
+from raylm.errors import ConfigError
+from raylm.tuning.space import Settings, Space, build_point, find_active_dimension, find_dependencies, sample_point
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import Trial, TuneResult
+from raylm.tuning.tune_objects import copy_tune_object
+from raylm.utils.ray_internals import read_tune_arguments
 
-if TYPE_CHECKING:
-    from optuna.trial import BaseTrial, FrozenTrial
-
-    from raylm.tuning.tune_searcher import TuneSearch
+_NUM_PREVIEWED = 8
 
 
-class Search:
-    """Chooses the settings of trials."""
+def build_searcher(configs: TrialConfigs, earlier: Collection[Trial] = ()) -> Searcher:
+    """Returns a new searcher. raylm's own begin with the earlier trials' settings. Raises ConfigError."""
+    config = configs.config
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    if isinstance(config.search, TuneObject):
+        return _prepare_user_searcher(config.search, configs)
+    if config.search.name == "optuna":
+        return _ConditionalOptunaSearch(configs, config.search.startup_trials, earlier)
+    rng = random.Random(config.seed)
+    if config.search.name == "random":
+        return _PointSearcher(sample_point(config.space, configs.base_settings, rng) for _ in itertools.count())
+    grid = configs.build_grid()
+    if config.scheduler.name != "none":
+        rng.shuffle(grid)  # a scheduler would stop no trial if they got better in order
+    return _PointSearcher(grid)
 
-    def __init__(self, trial_configs: TrialConfigs) -> None:
-        """Raises ConfigError if a searcher of Ray Tune cannot be used."""
-        config = trial_configs.config
-        self._config = config
-        self._base = trial_configs.base_settings
-        self._tune_search: TuneSearch | None = None
-        self._grid: list[Settings] = []
-        if isinstance(config.search, TuneObject):
-            from raylm.tuning import tune_searcher
 
-            self._tune_search = tune_searcher.TuneSearch(config.search, trial_configs)
-        elif config.search.name == "grid":
-            self._grid = trial_configs.build_grid()
-        if config.scheduler.name != "none":
-            # Schedulers compare a trial with earlier ones. They would never stop one if the trials got better in order.
-            random.Random(config.seed).shuffle(self._grid)
+def count_trials(configs: TrialConfigs) -> int | None:
+    """Returns the sweep's number of trials, or None if only time or tokens limit it."""
+    limit = configs.config.budget.trials
+    return len(configs.build_grid()[:limit]) if configs.config.search.name == "grid" else limit
 
-    @property
-    def num_trials(self) -> int | None:
-        """Number of trials. None if it depends on time or tokens."""
-        max_trials = self._tune_search.max_trials if self._tune_search else (len(self._grid) or None)
-        return min((limit for limit in (self._config.budget.trials, max_trials) if limit is not None), default=None)
 
-    def suggest(self, number: int, state: SweepState) -> Settings | None:
-        """Returns the settings of trial `number`. None if there are no more, or if a searcher of Ray Tune waits for
-        running trials. state: trials with smaller numbers."""
-        if self._tune_search:
-            return self._tune_search.suggest(number, state)
-        if self._config.search.name == "grid":
-            return self._grid[number] if number < len(self._grid) else None
-        if self._config.search.name == "random":
-            return sample_point(self._config.space, self._base, random.Random(f"{self._config.seed}:{number}"))
-        return self._suggest_with_tpe(number, state)
+def preview_trials(configs: TrialConfigs) -> list[Settings]:
+    """Returns the first trials' settings. Raises ConfigError if the searcher can't be used."""
+    searcher = build_searcher(configs)
+    count = 1 if isinstance(configs.config.search, TuneObject) else count_trials(configs)
+    suggestions = [searcher.suggest(str(number)) for number in range(_NUM_PREVIEWED)[:count]]
+    return [read_suggestion(one, configs.config.space) for one in suggestions if isinstance(one, dict)]
 
-    def _suggest_with_tpe(self, number: int, state: SweepState) -> Settings:
-        """Uses the tree-structured Parzen estimator of Optuna. Source: Bergstra and others, NeurIPS 2011.
 
-        Each suggestion creates a study from the reports of all earlier trials. Running trials count as bad ones
-        (constant liar), so that concurrent trials do not try the same settings. Unlike Ray Tune's class for Optuna,
-        this supports conditions in sweeps that are resumed.
-        """
-        import optuna
+def read_suggestion(suggestion: Mapping[str, object], space: Space, prefix: str = "") -> Settings:
+    """Returns a searcher's suggestion as JSON values by dotted key. Raises ConfigError for keys outside the space."""
+    settings: Settings = {}
+    for name, value in suggestion.items():
+        key = f"{prefix}{name}"
+        if key in space:
+            settings[key] = to_jsonable_python(detach_objects(convert_to_builtins(value)))
+        elif isinstance(value, Mapping):
+            settings |= read_suggestion(value, space, f"{key}.")
+        else:
+            remedy = f"Add it to the space, or use its keys: {', '.join(space)}."
+            raise ConfigError("search", f"suggests {key}, which is not in the space.", remedy)
+    return settings
 
-        assert not isinstance(self._config.search, TuneObject)
-        optuna.logging.set_verbosity(optuna.logging.ERROR)
-        sampler = optuna.samplers.TPESampler(
-            n_startup_trials=self._config.search.startup_trials,
-            constant_liar=True,
-            seed=zlib.crc32(f"{self._config.seed}:{number}".encode()),
+
+class _PointSearcher(Searcher):
+    """Suggests the given points. Tune's own grid and random search support neither conditions nor wrapping."""
+
+    def __init__(self, points: Iterable[Settings]) -> None:
+        super().__init__()
+        self._points = iter(points)
+
+    def suggest(self, trial_id: str) -> Settings | str:
+        return next(self._points, Searcher.FINISHED)
+
+    def on_trial_complete(self, trial_id: str, result: TuneResult | None = None, error: bool = False) -> None:
+        """Does nothing, because it doesn't learn."""
+
+
+class _ConditionalOptunaSearch(OptunaSearch):
+    """TPE (Bergstra et al., NeurIPS 2011) on a define-by-run space, which is how Optuna supports conditions."""
+
+    def __init__(self, configs: TrialConfigs, startup_trials: int, earlier: Collection[Trial]) -> None:
+        self._build_point = partial(build_point, configs.config.space, configs.base_settings)
+        # Earlier points draw no random numbers, so the same seed would suggest them all over again.
+        seed = zlib.crc32(f"{configs.config.seed}:{len(earlier)}".encode())
+        super().__init__(
+            space=lambda trial: {"settings": self._build_point(partial(_choose, trial))},
+            metric=configs.metric,
+            mode=configs.config.mode,
+            points_to_evaluate=[self._convert_to_parameters(trial.settings) for trial in earlier],
+            sampler=optuna.samplers.TPESampler(n_startup_trials=startup_trials, constant_liar=True, seed=seed),
         )
-        study = optuna.create_study(sampler=sampler, direction="minimize" if self._config.mode == "min" else "maximize")
-        for trial in state.trials.values():
-            if trial.number < number:
-                study.add_trial(self._convert_trial(trial, state.compute_search_result(trial, self._config.mode)))
-        return build_point(self._config.space, self._base, partial(_choose, study.ask()))
 
-    def _convert_trial(self, trial: Trial, result: float | None) -> "FrozenTrial":
-        """Converts an earlier trial for Optuna."""
-        from optuna.trial import FixedTrial, TrialState, create_trial
+    def suggest(self, trial_id: str) -> Settings | None:
+        parameters = super().suggest(trial_id)
+        return parameters and parameters["settings"]
 
-        params: dict[str, Any] = {}
+    def _convert_to_parameters(self, settings: Settings) -> dict[str, float]:
+        parameters = {}
 
         def record(key: str, dimension: DimensionConfig) -> JsonValue:
-            value = trial.settings[key]
-            name = _format_parameter_name(key, dimension)
+            value = settings[key]
+            name = _name_parameter(key, dimension)
             if dimension.choice is not None:
-                params[name] = dimension.choice.index(value)
-            elif dimension.multiple_of:
-                params[name] = round(value / dimension.multiple_of)
+                parameters[name] = to_jsonable_python(dimension.choice).index(value)
             else:
-                params[name] = value
+                parameters[name] = round(value / dimension.multiple_of) if dimension.multiple_of else value
             return value
 
-        build_point(self._config.space, self._base, record)
-        fixed = FixedTrial(params)
-        build_point(self._config.space, self._base, partial(_choose, fixed))  # adds the distributions
-        value = None
-        if not trial.has_ended:
-            state = TrialState.RUNNING
-        elif result is None:
-            state = TrialState.FAIL
-        else:
-            state = TrialState.COMPLETE
-            value = result
-        return create_trial(state=state, value=value, params=params, distributions=fixed.distributions)
+        self._build_point(record)
+        return parameters
 
 
-def _choose(trial: "BaseTrial", key: str, dimension: DimensionConfig) -> JsonValue:
-    """Returns the value that a trial of Optuna has for a dimension."""
-    name = _format_parameter_name(key, dimension)
+def _choose(trial: optuna.Trial, key: str, dimension: DimensionConfig) -> JsonValue:
+    name = _name_parameter(key, dimension)
     if dimension.choice is not None:
         return dimension.choice[trial.suggest_categorical(name, range(len(dimension.choice)))]
     low, high = dimension.bounds
@@ -128,7 +135,35 @@ def _choose(trial: "BaseTrial", key: str, dimension: DimensionConfig) -> JsonVal
     return trial.suggest_float(name, low, high, log=dimension.is_logarithmic)
 
 
-def _format_parameter_name(key: str, dimension: DimensionConfig) -> str:
-    """Returns the parameter name for Optuna. It contains the values, because a setting can have several dimensions with
-    different conditions, which Optuna must treat as separate parameters."""
+def _name_parameter(key: str, dimension: DimensionConfig) -> str:
+    """Includes the values, because Optuna must treat a setting's alternatives as separate parameters."""
     return f"{key} {dimension.kind} {dimension.choice or dimension.bounds}"
+
+
+def _prepare_user_searcher(tune_object: TuneObject, configs: TrialConfigs) -> Searcher:
+    searcher = copy_tune_object("search", tune_object, configs)
+    space = _build_tune_space(configs)
+    if isinstance(searcher, BasicVariantGenerator):
+        arguments = read_tune_arguments(searcher)
+        points = itertools.chain(arguments["points_to_evaluate"], itertools.repeat({}))
+        generate = partial(generate_variants, random_state=arguments["random_state"])
+        variants = _PointSearcher(variant for point in points for _, variant in generate(space | point))
+        return ConcurrencyLimiter(variants, searcher.max_concurrent) if searcher.max_concurrent else variants
+    assert isinstance(searcher, Searcher)
+    try:
+        searcher.set_search_properties(configs.metric, configs.config.mode, space)
+    except ValueError as error:
+        raise ConfigError("search", f"{tune_object.name} does not accept the space: {error}") from error
+    return searcher
+
+
+def _build_tune_space(configs: TrialConfigs) -> dict[str, Domain]:
+    space = configs.config.space
+    distributions = {}
+    for key, alternatives in space.items():
+        for other in sorted(find_dependencies(alternatives) & space.keys()):
+            problem = f"depends on space.{other}, but Ray Tune's searchers support no conditions."
+            raise ConfigError(f"space.{key}", problem, "Remove `when` and `suggested`, or set search=optuna.")
+        if dimension := find_active_dimension(alternatives, configs.base_settings):
+            distributions[key] = build_distribution(dimension)
+    return distributions

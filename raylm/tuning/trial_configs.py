@@ -1,11 +1,12 @@
 """Training configurations of a sweep's trials, and their checks before Ray starts."""
 
-import hashlib
 import json
 import logging
+import os
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,15 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
+from raylm.runs.attempts import read_attempts
+from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
+from raylm.tuning.trials import locate_trial, read_trials
 from raylm.utils.cluster import is_local
+from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 
@@ -32,22 +37,8 @@ MANAGED_SETTINGS = ("run.dir", "run.storage_path", "run.overwrite", "training.re
 """Settings that the sweep sets for each trial."""
 NUM_SAMPLES = 256
 """Number of random points that are checked before the first trial, unless the search is a grid."""
-TRIALS_FOLDER = "trials"
-
-
-def compute_data_key(config: TrainConfig) -> str:
-    """Returns a key that is equal for trainings with the same tokenized rows and evaluation blocks."""
-    data = config.data.model_dump(mode="json", exclude={"shuffle", "cache"})
-    parts = [data, config.model.path, config.model.revision, config.training.micro_batch_size]
-    parts += [config.objective.spec.row_kind]
-    if config.rollout:
-        parts.append(config.rollout.max_tokens)  # it limits the length of prompts
-    return hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:16]
-
-
-def locate_trial(sweep_dir: Path, number: int) -> Path:
-    """Returns the run directory of a trial."""
-    return sweep_dir / TRIALS_FOLDER / f"{number:04d}"
+Samples = list[tuple[Settings, ResolvedRun]]
+"""Checked trials that together have every choice, and both ends of every range."""
 
 
 def inline_base(config: SweepConfig) -> SweepConfig:
@@ -73,7 +64,12 @@ class TrialConfigs:
         self.sweep_dir = sweep_dir
         assert isinstance(self.config.base, dict)  # `inline_base` has read the file
         self._base = flatten_overrides(self.config.base)
-        self._checked_settings: set[str] = set()
+        self.working_dir: str = make_job_paths_relative(os.getcwd())
+        self._checked: dict[str, ResolvedRun] = {}
+        self._commits: dict[str, str] = {}
+        for number in read_trials(sweep_dir):
+            for attempt in read_attempts(self.trial_dir(number)):
+                self._commits |= attempt.commits
         self._check_keys()
         first_config = self._build_first_config()
         self.base_settings = {
@@ -129,10 +125,9 @@ class TrialConfigs:
 
     def build(self, number: int, settings: Mapping[str, Any]) -> TrainConfig:
         """Returns the complete configuration of a trial. Raises ConfigError."""
-        settings = attach_objects(dict(settings), self.config)  # the journal has only their names
+        settings = attach_objects(dict(settings), self.config)  # trial.json has only their names
         merged = self.merge(settings)
         resources = self.config.resources
-        interval = self.get_report_interval(merged)
         if merged.cluster.is_elastic and resources.num_workers is None:
             raise ConfigError(
                 "cluster.num_workers", "is elastic, but a trial has a fixed number of workers.", "Set a single number."
@@ -150,10 +145,8 @@ class TrialConfigs:
             "run.storage_path": None,
             "run.overwrite": False,
             "export.enabled": False,
-            "checkpoint.interval_steps": interval or merged.checkpoint.interval_steps,
+            "checkpoint.asynchronous": False,  # a trial waits at each checkpoint anyway
             "checkpoint.keep_best": True,
-            # A stopped trial saves once more. It must keep the checkpoint before, which may be a report.
-            "checkpoint.keep_last": max(2, merged.checkpoint.keep_last),
             "checkpoint.metric": self.metric,
             "checkpoint.mode": self.config.mode,
             "metrics.run_name": f"{self.sweep_dir.name}-{number:04d}",
@@ -161,9 +154,7 @@ class TrialConfigs:
             "cluster.num_workers": workers,
             "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
         }
-        if interval:
-            managed["checkpoint.saves_per_epoch"] = None
-            managed["checkpoint.interval_minutes"] = None
+        managed |= self._schedule_reports(merged)
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
         placement = resources.model_dump(include=WORKER_PLACEMENT_KEYS, exclude_defaults=True)
@@ -181,31 +172,33 @@ class TrialConfigs:
         """Returns the run directory of a trial."""
         return locate_trial(self.sweep_dir, number)
 
-    def get_report_interval(self, config: TrainConfig) -> int | None:
-        """Returns the steps between reports. Each of these steps has the metric and a checkpoint. None means a single
-        report, at the end."""
-        evaluates = self.metric.startswith("eval/")
-        interval = config.training.eval_interval_steps if evaluates else config.checkpoint.interval_steps
-        scheduler = self.config.scheduler.name
-        if scheduler != "none" and interval is None:
-            key = "training.eval_interval_steps" if evaluates else "checkpoint.interval_steps"
-            raise ConfigError(
-                f"scheduler {scheduler}",
-                "needs reports during a trial, but trials report only at their end.",
-                f"Set {key}.",
-            )
-        return interval
+    def _schedule_reports(self, config: TrainConfig) -> dict[str, int | None]:
+        """Returns the settings that give each evaluation a checkpoint, which makes it a report."""
+        key = "checkpoint.interval_steps"
+        steps = config.checkpoint.interval_steps
+        per_epoch = config.checkpoint.saves_per_epoch
+        if self.metric.startswith("eval/"):
+            key = "training.eval_interval_steps"
+            steps = config.training.eval_interval_steps
+            per_epoch = config.training.evals_per_epoch
+        if steps or per_epoch:
+            intervals = {"interval_steps": steps, "saves_per_epoch": per_epoch, "interval_minutes": None}
+            return {f"checkpoint.{name}": value for name, value in intervals.items()}
+        if self.config.scheduler.name != "none":
+            problem = "needs reports during a trial, but trials report only at their end."
+            raise ConfigError(f"scheduler {self.config.scheduler.name}", problem, f"Set {key}.")
+        return {}
 
     def build_grid(self) -> list[Settings]:
         """Returns all points of a grid search, in order."""
         return build_grid(self.config.space, self.base_settings)
 
-    def check(self) -> list[TrainConfig]:
+    def check(self) -> Samples:
         """Makes all checks that are possible before Ray starts. Raises RaylmError.
 
         Each point of a grid, or else a sample that consists of choices and ends of ranges, must be a valid
         configuration with an optimizer that supports it. Some of them, which together contain each value, also pass the
-        checks that `raylm train` makes. Returns the configurations of the points.
+        checks that `raylm train` makes. Returns these samples.
         """
         if self.config.search.name == "grid":
             points = self.build_grid()
@@ -227,12 +220,11 @@ class TrialConfigs:
         samples = [pairs[index] for index in _cover_values(points)]
         for config, settings in samples:  # the fast checks first
             with _name_trial_in_errors(settings):
-                resolve(config)
+                check_trackers(config.metrics)
+                self._commits |= resolve(config, commits=self._commits).commits
         for config, settings in pairs:
             _check_optimizer(config, settings)
-        for config, settings in samples:
-            self.check_trial(config, settings)
-        return configs
+        return [(settings, self.check_trial(config, settings)) for config, settings in samples]
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
         """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
@@ -240,11 +232,10 @@ class TrialConfigs:
         _check_optimizer(config, settings)
         relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
         with _name_trial_in_errors(settings):
-            resolved = resolve(config)
-            if relevant_settings not in self._checked_settings:
-                check_before_start(resolved)
-        self._checked_settings.add(relevant_settings)
-        return resolved
+            resolved = resolve(config, commits=self._commits)
+            if relevant_settings not in self._checked:
+                self._checked[relevant_settings] = check_before_start(resolved)
+        return replace(resolved, agent_ignores_columns=self._checked[relevant_settings].agent_ignores_columns)
 
 
 _IGNORED_SETTINGS: dict[str, bool | set[str]] = {

@@ -5,6 +5,7 @@ import functools
 import os
 import time
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 
 import torch
 
@@ -64,6 +65,7 @@ def check_fp16(*, on_gpu: bool) -> None:
 
 
 @functools.cache
+@cache
 @torch.no_grad()
 def measure_peak_flops(precision: str, device: torch.device) -> float:
     """Measures the floating-point operations per second of a square matrix product, the peak for MFU.

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 
 from raylm.runs.checkpoints.layout import format_checkpoint_name
-from raylm.runs.metrics import read_metrics
+from raylm.runs.metrics import read_step_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.job import Report
 
@@ -49,9 +49,8 @@ class Reports(Callback):
             self._report(_select_numbers({**self._metrics, "step": run.step}), None)
             return
         self._saved_step = step
-        lines = [line for line in read_metrics(run.job.run.path) if line["step"] == step]
-        metrics = {name: value for line in lines for name, value in line.items() if name != "time"}
-        self._report(_select_numbers({**metrics, "step": step}), run.job.run.checkpoints / format_checkpoint_name(step))
+        metrics = read_step_metrics(run.job.run.path, step)
+        self._report({**metrics, "step": step}, run.job.run.checkpoints / format_checkpoint_name(step))
 
 
 def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:

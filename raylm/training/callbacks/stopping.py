@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from raylm.errors import ConfigError, suggest_name
 from raylm.runs.attempts import find_first_comparable_step
-from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, find_stop_reason, is_paused, read_pause_step
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, STOP_FILE, find_stop_reason, is_paused
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 
@@ -68,19 +68,13 @@ class StopRequests(Callback):
         self._node_goes_away = is_node_preempted
         self._has_saved = False
 
-    def before_step(self, run: Run) -> None:
-        """Waits as long as the run is paused at this step (runs/control.py)."""
-        while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
-            run.heartbeat(f"is paused at step {run.step}")
-            time.sleep(_PAUSE_POLL_S)
-
     def after_step(self, run: Run, result: StepResult) -> None:
         """Checks the time limit, requests to stop, and the preemption of nodes."""
         if run.strategy.rank:
             return
         reason = find_stop_reason(run.job.run.path, run.job.deadline)
-        if reason == REQUESTED and run.job.is_trial and run.step == read_pause_step(run.job.run.path):
-            reason = None  # it stops one step later, so that this step has its evaluation and its report
+        if reason == REQUESTED and run.job.is_trial and (run.save_requested or run.is_over):
+            reason = None  # `save` stops it, after the evaluation for this step's report
         if reason:
             run.stop(reason)
         is_preempted = not self._has_saved and self._node_goes_away()
@@ -88,3 +82,13 @@ class StopRequests(Callback):
             self._has_saved = True
             run.save()
         run.is_urgent = is_preempted or reason == REQUESTED
+
+    def save(self, run: Run) -> None:
+        """Makes a trial wait at its checkpoint until the sweep continues or stops it."""
+        if not run.job.is_trial or run.is_over:
+            return
+        while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
+            run.heartbeat(f"is paused at step {run.step}")
+            time.sleep(_PAUSE_POLL_S)
+        if run.strategy.broadcast((run.job.run.path / STOP_FILE).exists()):
+            run.stopped = REQUESTED

@@ -70,10 +70,15 @@ class TaskScores(Evaluation):
 
 
 def digest_task(config: TrainConfig, name: str) -> str:
-    """Returns a digest of a task's questions, and of how they're asked and graded."""
+    """Returns a digest of a task's questions, and of how they're graded."""
     task, questions = _read_tasks(config)[name]
-    chat_settings = (config.data.system, config.data.template_options) if task.chat else None
-    return compute_key(sorted(question.digest for question in questions), task.per_character, chat_settings)
+    return compute_key(sorted(question.digest for question in questions), task.per_character)
+
+
+def is_chat_task(config: TrainConfig, name: str) -> bool:
+    """Returns whether a task's questions go through the chat template."""
+    task, _ = _read_tasks(config)[name]
+    return task.chat
 
 
 def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskConfig, list[Question]]]:

@@ -4,6 +4,7 @@ import os
 import uuid
 from collections.abc import Mapping, Sequence
 from importlib import metadata
+from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.data.sources.files import expand_path
@@ -27,20 +28,46 @@ def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> Non
     check_device(config, on_gpu=resources.use_gpu)
     if not is_connected():
         return
-    nodes = list_nodes()
-    used = {node.id for node in config.cluster.placement.select(nodes) if node.count_slots(resources.per_worker)}
-    for demand in list_rollout_demands(config, resources):
-        if demand.placement.selects_nodes:
-            used |= {node.id for node in demand.placement.select(nodes) if node.count_slots(demand.resources)}
-    hosts = {node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in used}
+    hosts = _find_hosts(config, resources)
     check_nodes(config, hosts)
     # Nodes that join later are checked by their workers.
     if not run.uri:
         unshared = find_missing([str(run.attempt_marker)], hosts, os.W_OK)
         if unshared:
             raise make_unshared_error(run, unshared[str(run.attempt_marker)])
-    if missing := find_missing(list_worker_inputs(config), hosts):
-        file, hostnames = next(iter(missing.items()))
+    _check_files(list_worker_inputs(config), hosts)
+
+
+def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scratch: Path) -> None:
+    """Does the same for a sweep's trials, which also read small datasets on their own nodes.
+
+    scratch: a new folder in the sweep's `dir`.
+    """
+    files = []
+    for config in configs:
+        check_device(config, on_gpu=resources.use_gpu)
+        sources = (*config.data.train, *config.data.eval)
+        files += [*list_worker_inputs(config), *(source.path for source in sources if os.path.exists(source.path))]
+    hosts = _find_hosts(configs[0], resources)
+    check_nodes(configs[0], hosts)
+    for hostnames in find_missing([str(scratch)], hosts, os.W_OK).values():
+        problem = f"{scratch.parent} is not the same folder on {join_names(hostnames)}, or is read-only there."
+        raise ClusterError("dir", problem, "Set it to a folder that all nodes share.")
+    _check_files(files, hosts)
+
+
+def _find_hosts(config: TrainConfig, resources: Resources) -> dict[str, str]:
+    """Returns the other nodes on which the run's processes may be placed: their host names by id."""
+    nodes = list_nodes()
+    used = {node.id for node in config.cluster.placement.select(nodes) if node.count_slots(resources.per_worker)}
+    for demand in list_rollout_demands(config, resources):
+        if demand.placement.selects_nodes:
+            used |= {node.id for node in demand.placement.select(nodes) if node.count_slots(demand.resources)}
+    return {node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in used}
+
+
+def _check_files(files: Sequence[str], hosts: Mapping[str, str]) -> None:
+    for file, hostnames in find_missing(files, hosts).items():
         remedy = "Copy it to a folder that all nodes share."
         raise ClusterError(file, f"does not exist on {join_names(hostnames)}, or cannot be read there.", remedy)
 

@@ -6,6 +6,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.optim.checks import warn_about_default_learning_rate
 from raylm.runs.run_dir import check_run_dir
+from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve
 from raylm.utils.cluster import check_address
 
@@ -17,14 +18,16 @@ def check_run(config: TrainConfig) -> ResolvedRun:
 
 
 def check_destination(config: TrainConfig) -> None:
-    """Raises RaylmError if the cluster can't be reached, or if the run may not use its directory."""
+    """Raises RaylmError if the cluster or a tracker can't be used, or if the run may not use its directory."""
     check_address(config.cluster.address)
+    check_trackers(config.metrics)
     check_run_dir(config)
 
 
 def check_planned_run(config: TrainConfig) -> ResolvedRun:
     """Makes the checks of `check_run` for `raylm plan`: without a cluster, with any results in the run directory, and
     also for a model folder without weights."""
+    check_trackers(config.metrics)
     check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
     return check_before_start(resolve(config, needs_weights=False))
 

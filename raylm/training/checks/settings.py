@@ -7,16 +7,14 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
 from raylm.errors import ConfigError, suggest_name
 from raylm.runs.metrics import list_run_metrics
-from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.callbacks.load import load_callback
 from raylm.utils.imports import load_function
 from raylm.utils.urls import has_hidden_argument
 
 
 def check_settings(config: TrainConfig) -> None:
-    """Checks the DeepSpeed file, the trackers, `checkpoint.metric`, and the user's callbacks and loss."""
+    """Checks the DeepSpeed file, `checkpoint.metric`, and the user's callbacks and loss."""
     check_deepspeed_json(config)
-    check_trackers(config.metrics)
     metric = config.checkpoint.metric
     known = list_run_metrics(config)
     is_default = metric == CheckpointConfig().metric

@@ -78,10 +78,14 @@ def record_failure(run: RunDir) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        message = str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
         with suppress(OSError):  # the disk may be full
-            run.failure.write_text(message)
+            run.failure.write_text(describe_failure(error))
         raise
+
+
+def describe_failure(error: Exception) -> str:
+    """Returns an error's message, with its type unless it's one of raylm's own."""
+    return str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {error}"
 
 
 def describe_loss(error: Exception) -> str:

@@ -1,7 +1,7 @@
 """Launches the worker function with a plain call, which saves starting Ray and importing PyTorch three times.
 
 A worker seeds its process's random generators and ends the process if a step hangs, so this is only for processes that
-raylm owns.
+raylm owns: the command line's, and a sweep's actors.
 """
 
 import os
@@ -12,6 +12,7 @@ from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
+from raylm.training.launch.nodes import read_node_resources
 from raylm.training.worker.data import WorkerData
 from raylm.utils.cluster import find_local_gpus, is_local, uses_local_ray
 
@@ -31,14 +32,23 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     import torch
 
     from raylm.training.worker.main import train_worker
-    from raylm.utils.device import keep_freed_memory
+    from raylm.utils.device import check_gpu, keep_freed_memory
 
-    keep_freed_memory()
+    if job.resources.use_gpu:
+        check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
+        device = torch.device("cuda", 0)  # Ray hides the node's other GPUs
+        torch.cuda.empty_cache()  # the previous trial's
+        torch.cuda.init()
+        torch.cuda.reset_peak_memory_stats(device)
+    else:
+        device = torch.device("cpu")
+        keep_freed_memory()
+    host_share = job.resources.compute_host_share(read_node_resources()) if job.is_trial else 1.0
     torch.set_num_threads(job.resources.threads or os.cpu_count() or 1)
     with (
         record_failure(job.run),
         explain_worker_errors(job, rank=0),
-        log_to_events(job.run.path, rank=0, is_driver=True),
+        log_to_events(job.run.path, rank=0, is_driver=not job.is_trial),
     ):
         store_history = partial(upload_history, job.run)
-        return train_worker(job, data, torch.device("cpu"), rank=0, world_size=1, store_history=store_history)
+        return train_worker(job, data, device, rank=0, world_size=1, host_share=host_share, store_history=store_history)

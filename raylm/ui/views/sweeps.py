@@ -1,14 +1,13 @@
-"""The trials of a sweep, read from its journal, so also while it runs."""
+"""The trials of a sweep, read from their folders, even while it runs."""
 
-from collections import Counter
 from dataclasses import dataclass
 
 from raylm.config.load import read_yaml
 from raylm.config.metrics import infer_metric_mode
+from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
-from raylm.tuning.journal import TrialReport, read_journal
 from raylm.tuning.run import MARKER, SWEEP_FILE
-from raylm.tuning.trial_configs import locate_trial
+from raylm.tuning.trials import TrialReport, describe_states, locate_trial, rank_trials, read_trials
 from raylm.ui.views.catalog import Catalog
 from raylm.utils.formatting import format_value
 from raylm.utils.locks import is_locked
@@ -17,7 +16,7 @@ from raylm.utils.urls import hide_secrets
 
 @dataclass(frozen=True, slots=True)
 class ListedTrial:
-    """A trial. run: the name of its run; empty if it has no directory. best: its best report."""
+    """A trial. run: the name of its run; empty if it hasn't begun. best: its best report."""
 
     number: int
     run: str
@@ -41,28 +40,26 @@ class ListedSweep:
     @property
     def states(self) -> str:
         """The number of trials in each state: `3 finished, 1 failed`."""
-        counts = Counter(trial.state for trial in self.trials)
-        return ", ".join(f"{count} {state}" for state, count in counts.items())
+        return describe_states([trial.state for trial in self.trials])
 
 
 def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
     """Returns a sweep and its trials. Raises RaylmError."""
     folder = catalog.locate("sweep", name)
     settings = read_yaml(folder / SWEEP_FILE)
-    state = read_journal(folder)
-    metric = state.metric or str(settings.get("metric") or "loss")
+    metric = str(settings.get("metric") or "loss")
     mode = str(settings.get("mode") or infer_metric_mode(metric))
     is_running = is_locked(folder / MARKER)
     trials = []
-    for trial in state.rank_trials(mode):
+    for trial in rank_trials(read_trials(folder).values(), mode):
         run_dir = locate_trial(folder, trial.number)
-        trial_state = trial.state
+        trial_state: str = trial.state
         if is_running and not trial.has_ended:
             trial_state = "running" if is_locked(run_dir / RUN_MARKER) else "waiting"
         trials.append(
             ListedTrial(
                 number=trial.number,
-                run=catalog.name(run_dir) if (run_dir / RUN_MARKER).is_file() else "",
+                run=catalog.name(run_dir) if (run_dir / CONFIG_FILE).is_file() else "",
                 state=trial_state,
                 reason=trial.reason,
                 best=trial.find_best_report(mode),

@@ -1,0 +1,220 @@
+"""The Ray Tune callback that writes trials to their folders, shows their progress, and keeps to the budget."""
+
+import logging
+import time
+from pathlib import Path
+from typing import Any
+
+from ray import tune
+from ray.tune.experiment import Trial as TuneTrial
+from ray.tune.logger import JsonLoggerCallback
+
+from raylm.config.load import load_config
+from raylm.config.shared import ClusterConfig
+from raylm.config.train import TrainConfig
+from raylm.errors import ClusterError, DataError
+from raylm.runs.control import PAUSE_FILE, STOP_FILE
+from raylm.runs.progress import RunProgress
+from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
+from raylm.training.launch.failures import describe_loss
+from raylm.training.launch.ray_train import free_placement_group
+from raylm.tuning.results import prune_trials
+from raylm.tuning.search import count_trials
+from raylm.tuning.space import Settings, format_settings
+from raylm.tuning.trainable import TrialFailedError
+from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import Trial, find_best, read_trials, write_trial
+from raylm.utils.locks import is_locked
+
+logger = logging.getLogger(__name__)
+
+_MAX_FAILURES = 8
+"""Trials in a row that may fail without a report if only time or tokens limit the sweep, which they hardly use."""
+
+
+class TrialRecorder(JsonLoggerCallback):
+    """Keeps `trials` and their files up to date. As a logger, it also writes the results for Tune's `ResultGrid`."""
+
+    def __init__(self, configs: TrialConfigs, cluster: ClusterConfig, scored_rows: str, *, retry_failed: bool) -> None:
+        """Reads the earlier trials. Raises DataError if they were scored on other rows than `scored_rows`."""
+        super().__init__()
+        self.configs = configs
+        self.trials = read_trials(configs.sweep_dir)
+        self.is_interrupted = False
+        self.stopper = _Switch()
+        self.cluster = cluster
+        self._scored_rows = scored_rows
+        self._num_trials = count_trials(configs)
+        self._num_failures = 0
+        self._last_active = time.monotonic()
+        self._started = self._last_active - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
+        self._running: dict[int, RunProgress] = {}
+        self._uploaders: dict[int, list[Uploader]] = {}
+        if any(trial.reports and trial.scored_rows != scored_rows for trial in self.trials.values()):
+            problem = "has changed since the earlier trials, so their scores can't be compared with new ones."
+            raise DataError(f"the data behind {configs.metric}", problem, "Restore it, or start a new sweep.")
+        for trial in list(self.trials.values()):
+            if retry_failed and trial.state == "failed":
+                self._save(Trial(trial.number, trial.settings, reports=trial.reports))
+
+    def __getstate__(self) -> dict[str, object]:
+        return {}  # Tune pickles its callbacks, but never needs them back
+
+    def add_trial(self, number: int, settings: Settings) -> None:
+        """Creates a new trial's folder."""
+        self._save(Trial(number, settings))
+
+    def may_add(self, number: int) -> bool:
+        """Returns whether the budget allows a new trial with this number."""
+        has_room = number < self._num_trials if self._num_trials else self._num_failures < _MAX_FAILURES
+        return has_room and not self._is_over()
+
+    def interrupt(self) -> None:
+        """Stops the sweep after its trials' current steps."""
+        self.is_interrupted = True
+        logger.info("stopping the sweep; continue it with raylm sweep --resume %s", self.configs.sweep_dir)
+
+    def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
+        """Stops the trials once the sweep is over. Tune would kill them after 10 s, even while they write a checkpoint.
+        Raises ClusterError if no trial gets its resources."""
+        if any(trial.status == TuneTrial.RUNNING for trial in trials):
+            self._last_active = time.monotonic()
+        elif self.is_interrupted:
+            self.stopper.is_set = True
+        elif time.monotonic() - self._last_active > self.cluster.start_timeout_s:
+            problem = f"the cluster had no room for a trial within {self.cluster.start_timeout_s:.0f} s."
+            raise ClusterError("resources", problem, "See `ray status`, then continue with raylm sweep --resume.")
+        for number in self._running:
+            self._start_trackers(number)
+            if self._is_over():
+                (self.configs.trial_dir(number) / STOP_FILE).touch()
+
+    def on_trial_start(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
+        """Runs before the first step of a trial's actor."""
+        self.log_trial_start(trial)
+        stored = self.trials[int(str(trial))]
+        if stored.state == "failed":
+            trial.max_failures = 0
+        run_dir = self.configs.trial_dir(stored.number)
+        for name in (STOP_FILE, PAUSE_FILE):
+            (run_dir / name).unlink(missing_ok=True)
+        if self._is_over():
+            (run_dir / STOP_FILE).touch()
+        elif not stored.has_ended and stored.number not in self._running:
+            logger.info("trial %d starts: %s", stored.number, format_settings(stored.settings))
+            self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
+
+    def log_trial_result(self, iteration: int, trial: TuneTrial, result: dict[str, Any]) -> None:
+        """Stores a new report, and the scheduler's decision to stop the trial."""
+        earlier = self.trials[int(str(trial))]
+        stored: Trial = result.pop("trial", earlier)
+        has_report = result["training_iteration"] <= len(stored.reports)
+        if not earlier.has_ended:
+            if result["done"] and has_report and not stored.has_ended:
+                stored.state = "stopped"
+            self._save(stored)
+        if has_report and result["step"] > trial.metric_analysis.get("step", {}).get("max", 0):  # not after a restart
+            super().log_trial_result(iteration, trial, result)
+
+    def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
+        """Ends a trial. Earlier reports can arrive in a new order, in which the scheduler may stop a trial that had
+        already gone further, so Tune's tables get its remaining reports here."""
+        stored = self.trials[int(str(trial))]
+        num_sent = trial.last_result.get("training_iteration", 0)
+        for count, report in enumerate(stored.reports[num_sent:], start=num_sent + 1):
+            result = {**trial.last_result, **report.to_result(self.configs.metric), "training_iteration": count}
+            self.log_trial_result(iteration, trial, result)
+            trial.update_last_result(result)
+        self._end(trial, stored)
+
+    def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
+        """Tune restarts a trial after any error. If a restart can't help, the new actor only repeats the error."""
+        self._record_error(trial, is_final=False)
+
+    def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
+        """Ends a failed trial, and keeps it from winning `get_best_result` with an earlier report."""
+        self._record_error(trial, is_final=True)
+        trial.metric_analysis.clear()
+        self._end(trial, self.trials[int(str(trial))])
+
+    def _record_error(self, trial: TuneTrial, *, is_final: bool) -> None:
+        stored = self.trials[int(str(trial))]
+        if stored.has_ended:
+            return
+        run = RunDir(self.configs.trial_dir(stored.number))
+        free_placement_group(run)
+        error = Path(trial.error_file).read_text().rpartition("Failure # ")[2].partition("\n")[2]
+        _, is_lasting, message = error.rpartition(f"{TrialFailedError.__name__}: ")
+        reason = " ".join(message.split()) if is_lasting else describe_loss(RuntimeError(error))
+        if is_lasting or is_final:
+            self._save(Trial(stored.number, stored.settings, "failed", reason, stored.reports))
+        else:
+            logger.warning("trial %d was lost and resumes from its checkpoint: %s", stored.number, reason)
+
+    def format_progress(self) -> list[str]:
+        """Returns the sweep's progress, and a line for each running trial."""
+        trials = list(self.trials.values())
+        summary = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
+        if best := find_best(trials, self.configs.config.mode):
+            trial, report = best
+            summary += f"  best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
+        return [summary, *(f"trial {number}  {run.read_lines()[0]}" for number, run in list(self._running.items()))]
+
+    def close(self) -> None:
+        """Waits for the trackers, and frees the workers of trials that Tune has killed."""
+        for number in self._running:
+            free_placement_group(RunDir(self.configs.trial_dir(number)))
+            for uploader in self._uploaders.get(number, ()):
+                uploader.end("stopped")
+        join_uploaders([uploader for uploaders in self._uploaders.values() for uploader in uploaders])
+
+    def _save(self, trial: Trial) -> None:
+        trial.scored_rows = self._scored_rows
+        trial.working_dir = self.configs.working_dir
+        trial.sweep_s = time.monotonic() - self._started
+        write_trial(self.configs.sweep_dir, trial)
+        self.trials[trial.number] = trial
+
+    def _is_over(self) -> bool:
+        budget = self.configs.config.budget
+        is_out_of_time = budget.time_s and time.monotonic() - self._started >= budget.time_s
+        is_out_of_tokens = budget.tokens and sum(trial.last.tokens for trial in self.trials.values()) >= budget.tokens
+        return bool(self.is_interrupted or is_out_of_time or is_out_of_tokens)
+
+    def _start_trackers(self, number: int) -> None:
+        """Starts a trial's trackers here, where their credentials are, once its run has begun."""
+        run_dir = self.configs.trial_dir(number)
+        if number not in self._uploaders and (run_dir / PAUSE_FILE).is_file():
+            metrics = self.configs.build(number, self.trials[number].settings).metrics  # the file has no secrets
+            config = load_config(TrainConfig, run_dir / CONFIG_FILE).model_copy(update={"metrics": metrics})
+            self._uploaders[number] = start_uploaders(config, run_dir)
+
+    def _end(self, trial: TuneTrial, stored: Trial) -> None:
+        self.log_trial_end(trial)
+        if stored.number not in self._running:
+            return
+        self._running.pop(stored.number).read_lines()  # logs its last warnings
+        self._num_failures = 0 if stored.reports else self._num_failures + 1
+        self._start_trackers(stored.number)
+        for uploader in self._uploaders.get(stored.number, ()):
+            uploader.end(stored.state if stored.has_ended else "stopped")
+        outcome = (
+            f", {self.configs.metric} {stored.last.value:.4g} at step {stored.last.step}" if stored.reports else ""
+        )
+        logger.info("trial %d %s%s%s", stored.number, stored.state, outcome, stored.reason and f": {stored.reason}")
+        # A trial that was just stopped still needs its checkpoint to end its run.
+        idle = [one for one in self.trials.values() if not is_locked(self.configs.trial_dir(one.number) / MARKER)]
+        prune_trials(self.configs, idle)
+
+
+class _Switch(tune.Stopper):
+    """Ends the experiment once it's set."""
+
+    is_set = False
+
+    def __call__(self, trial_id: str, result: dict[str, object]) -> bool:
+        return False
+
+    def stop_all(self) -> bool:
+        return self.is_set

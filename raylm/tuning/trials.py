@@ -1,0 +1,146 @@
+"""A sweep's state: its trials' run directories, each with a trial.json that holds its settings and reports.
+
+Only the driver writes these files, and it writes a report before training continues, so a killed sweep repeats no
+reported step. `Tuner.restore` would repeat everything since Tune's last snapshot.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from pydantic import TypeAdapter, ValidationError
+
+from raylm.errors import RunDirError
+from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
+from raylm.runs.run_dir import MARKER
+from raylm.tuning.space import Settings
+from raylm.utils.files import write_atomically
+
+TRIAL_FILE = "trial.json"
+TrialState = Literal["unfinished", "finished", "stopped", "failed"]
+TuneResult = dict[str, float | str]
+
+
+@dataclass(frozen=True, slots=True)
+class TrialReport:
+    """A trial's metrics at a checkpoint.
+
+    value: the sweep's metric.
+    progress: percent of the trial's steps.
+    tokens: tokens trained on so far.
+    time_this_iter_s: seconds since the previous report. Tune adds them up to `time_total_s`.
+    """
+
+    step: int
+    value: float
+    progress: float = 0.0
+    tokens: int = 0
+    time_this_iter_s: float = 0.0
+    metrics: dict[str, float] = field(default_factory=dict)
+
+    def to_result(self, metric: str) -> TuneResult:
+        """Returns the report as Tune's searchers, schedulers and tables see it."""
+        position = {"step": self.step, "progress": self.progress, "tokens": self.tokens}
+        return {**self.metrics, metric: self.value, **position, "time_this_iter_s": self.time_this_iter_s}
+
+
+@dataclass(slots=True)
+class Trial:
+    """The content of trial.json.
+
+    state: `stopped` means stopped by the scheduler.
+    reason: why it failed or ended early.
+    scored_rows: digest of the rows and tokens on which its metric is measured.
+    working_dir: where the sweep was started, for relative paths.
+    sweep_s: the sweep's total running time when the file was written.
+    """
+
+    number: int
+    settings: Settings
+    state: TrialState = "unfinished"
+    reason: str = ""
+    reports: list[TrialReport] = field(default_factory=list)
+    scored_rows: str = ""
+    working_dir: str = "."
+    sweep_s: float = 0.0
+    format: int = FORMAT
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether a resumed sweep leaves it as it is."""
+        return self.state != "unfinished"
+
+    @property
+    def last(self) -> TrialReport:
+        """The newest report, or a placeholder for step 0."""
+        return self.reports[-1] if self.reports else TrialReport(0, math.nan)
+
+    def find_best_report(self, mode: str) -> TrialReport | None:
+        """Returns the report by which it's ranked, or None if it has failed or not reported yet."""
+        if self.state == "failed" or not self.reports:
+            return None
+        return min(self.reports, key=lambda report: _compute_cost(report, mode))
+
+
+_TRIAL = TypeAdapter(Trial)
+
+
+def locate_trial(sweep_dir: Path, number: int) -> Path:
+    """Returns a trial's run directory."""
+    return sweep_dir / "trials" / f"{number:04d}"
+
+
+def write_trial(sweep_dir: Path, trial: Trial) -> None:
+    """Writes trial.json, and creates the run directory if necessary. Raises RunDirError."""
+    folder = locate_trial(sweep_dir, trial.number)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / MARKER).touch()
+        write_atomically(folder / TRIAL_FILE, _TRIAL.dump_json(trial, indent=1))
+    except OSError as error:
+        remedy = "Fix this, then continue with raylm sweep --resume."
+        raise RunDirError(str(folder), f"can't be written: {error.strerror}.", remedy) from None
+
+
+def read_trial(folder: Path) -> Trial:
+    """Reads a run directory's trial.json. Raises RunDirError if it's damaged or has another format."""
+    try:
+        trial = _TRIAL.validate_json((folder / TRIAL_FILE).read_bytes())
+    except ValidationError:
+        raise RunDirError(str(folder / TRIAL_FILE), "is damaged.", "Delete its folder to repeat the trial.") from None
+    if trial.format != FORMAT:
+        raise RunDirError(str(folder), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
+    return trial
+
+
+def read_trials(sweep_dir: Path) -> dict[int, Trial]:
+    """Returns a sweep's trials by number. Raises RunDirError."""
+    folders = [file.parent for file in sorted(sweep_dir.glob(f"trials/*/{TRIAL_FILE}"))]
+    return {int(folder.name): read_trial(folder) for folder in folders if folder.name.isdecimal()}
+
+
+def rank_trials(trials: Iterable[Trial], mode: str) -> list[Trial]:
+    """Returns the trials, best first. Failed trials and trials without a report come last."""
+    return sorted(trials, key=lambda trial: (_compute_cost(trial.find_best_report(mode), mode), trial.number))
+
+
+def find_best(trials: Iterable[Trial], mode: str) -> tuple[Trial, TrialReport] | None:
+    """Returns the best trial and its best report, if there is one."""
+    for trial in rank_trials(trials, mode):
+        if report := trial.find_best_report(mode):
+            return trial, report
+    return None
+
+
+def describe_states(states: Collection[str]) -> str:
+    """Returns counts such as `3 finished, 1 failed`. states: each trial's state, or each state's count."""
+    return ", ".join(f"{count} {state}" for state, count in Counter(states).items())
+
+
+def _compute_cost(report: TrialReport | None, mode: str) -> float:
+    if report is None:
+        return math.inf
+    return report.value if mode == "min" else -report.value
