@@ -51,9 +51,7 @@ class TrialFailedError(Exception):
 class SweepTrial(Trainable):
     """Runs one trial after another. A trial's name is its number."""
 
-    def setup(  # type: ignore[override]  # `tune.with_parameters` adds the arguments
-        self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources
-    ) -> None:
+    def setup(self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources) -> None:
         """Prepares the actor's process."""
         os.environ.update(WORKER_ENVIRONMENT)
         quiet_ray()

@@ -147,8 +147,8 @@ def test_trials_get_the_objects_of_a_sweep_and_resuming_needs_them(
     settings = {"base": TRAIN, "space": {"run.seed": {"choice": [1]}}, "search": "grid"}
     config = load_config(SweepConfig, settings, {f"{section}.objective.function": write(CELL)})
     trial_configs = TrialConfigs(load_config(SweepConfig, config), tmp_path)
-    in_journal = {key: str(value) for key, value in trial_configs.build_grid()[0].items() if key != "run.seed"}
-    assert call_in_worker(trial_configs.build(0, in_journal)) == 42
+    stored = {key: str(value) for key, value in trial_configs.build_grid()[0].items() if key != "run.seed"}
+    assert call_in_worker(trial_configs.build(0, stored)) == 42
     stored = load_config(SweepConfig, config.model_dump(mode="json", exclude_unset=True))
     key = "space.objective.function" if section == "space" else "set.objective.function"
     with pytest.raises(ConfigError, match=f'does not store.*overrides={{"{key}"'):

@@ -23,7 +23,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_metrics
-from raylm.tuning.journal import read_journal
+from raylm.tuning.trials import read_trials
 from tests.conftest import PAIRS, write_conversations
 from tests.e2e.background import run_command
 from tests.integration.sweep_support import write_sweep
@@ -259,7 +259,7 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))
     folder = tmp_path / "sweep"
     assert result_of(submit("sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}
-    assert [report.step for report in read_journal(folder).trials[0].reports] == [3, 6, 9, 12]
+    assert [report.step for report in read_trials(folder)[0].reports] == [3, 6, 9, 12]
     assert load_config(TrainConfig, folder / "best.yaml").data.train[0].path == "train.json"
     assert not list_files_with_job_paths(folder)
 

@@ -11,8 +11,9 @@ import psutil
 import pytest
 import yaml
 
+from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
-from raylm.tuning.journal import JOURNAL_FILE, SweepState, read_journal
+from raylm.tuning.trials import Trial, read_trials
 from tests.conftest import PAIRS, command_line, is_running
 from tests.integration.sweep_support import sweep_process, write_sweep
 from tests.waiting import wait_until
@@ -27,25 +28,19 @@ def sweep_file(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Call
     return lambda **settings: write_sweep(tmp_path, tiny_model_dir, data, evaluation, **settings)
 
 
-def _wait(folder: Path, wanted: Callable[[SweepState], bool]) -> None:
-    wait_until(lambda: wanted(read_journal(folder)), "the journal has the expected trials", timeout_s=600)
-
-
-def _lines(folder: Path, event: str) -> list[dict[str, Any]]:
-    lines = [json.loads(line) for line in (folder / JOURNAL_FILE).read_text().splitlines()]
-    return [line for line in lines if line["event"] == event]
+def _wait(folder: Path, wanted: Callable[[dict[int, Trial]], bool]) -> None:
+    wait_until(lambda: wanted(read_trials(folder)), "the sweep has the expected trials", timeout_s=600)
 
 
 def _resume_then_kill_a_trial_and_interrupt(folder: Path) -> dict[str, Any]:
     """Kills trial 2's own process and presses Ctrl-C during trial 3. Returns the sweep's JSON output."""
     driver = sweep_process("--resume", str(folder), "budget.trials=5", "--json", stderr=None)
     try:
-        _wait(folder, lambda state: 2 in state.trials and bool(state.trials[2].reports))
+        _wait(folder, lambda trials: 2 in trials and bool(trials[2].reports))
         for process in psutil.Process(driver.pid).children(recursive=True):
-            if command_line(process).startswith("ray::ResourceTrainable"):  # Tune's name for a trial
+            if command_line(process).startswith(("ray::ResourceTrainable", "ray::SweepTrial")):
                 process.kill()
-        # On a small machine, the next trial can start only if the lost one has released its resources.
-        _wait(folder, lambda state: 3 in state.trials and bool(state.trials[3].reports))
+        _wait(folder, lambda trials: 3 in trials and bool(trials[3].reports))
         driver.send_signal(signal.SIGINT)
         output, _ = driver.communicate(timeout=300)
     finally:
@@ -76,34 +71,35 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     folder = tmp_path / "sweep"
     tree = yaml.safe_load(file.read_text())
     tree["base"]["data"] |= {"train": "data.json", "eval": "e.json"}
+    tree["base"]["training"] |= {"num_epochs": None, "max_steps": 120, "eval_interval_steps": 30}
     file.write_text(yaml.safe_dump(tree))
     driver = sweep_process(file.name, cwd=tmp_path)
     _wait(
         folder,
-        lambda state: (
-            any(trial.has_ended for trial in state.trials.values())
-            and any(not trial.has_ended and trial.reports for trial in state.trials.values())
+        lambda trials: (
+            any(trial.has_ended for trial in trials.values())
+            and any(not trial.has_ended and trial.reports for trial in trials.values())
         ),
     )
     _kill_only_the_driver(driver)
-    before = read_journal(folder)
-    ended = {number for number, trial in before.trials.items() if trial.has_ended}
+    before = read_trials(folder)
+    ended = {number for number, trial in before.items() if trial.has_ended}
     assert ended == {0}
     result = _resume_then_kill_a_trial_and_interrupt(folder)
     assert result["interrupted"]
     assert result["checkpoint"] is not None
-    after = read_journal(folder)
-    assert after.folder == str(tmp_path)
-    assert [after.trials[number].state for number in range(3)] == ["finished", "finished", "failed"]
-    assert len({json.dumps(trial.settings) for trial in after.trials.values()}) == len(after.trials)
-    for number, trial in before.trials.items():
-        assert after.trials[number].settings == trial.settings
-        assert after.trials[number].reports[: len(trial.reports)] == trial.reports
-    starts = [line["number"] for line in _lines(folder, "start")]
-    assert all(starts.count(number) == 1 for number in ended)
-    for trial in (after.trials[0], after.trials[1]):
-        assert [report.step for report in trial.reports] == [3, 6, 9, 12]
+    after = read_trials(folder)
+    assert after[3].working_dir == str(tmp_path)
+    assert [after[number].state for number in range(3)] == ["finished", "finished", "finished"]
+    assert len({json.dumps(trial.settings) for trial in after.values()}) == len(after)
+    for number, trial in before.items():
+        assert after[number].settings == trial.settings
+        assert after[number].reports[: len(trial.reports)] == trial.reports
+    assert len(read_attempts(folder / "trials/0000")) == 1
+    assert all(read_attempts(folder / f"trials/000{number}")[1].first_step >= 30 for number in (1, 2))
+    for trial in (after[0], after[1], after[2]):
+        assert [report.step for report in trial.reports] == [30, 60, 90, 120]
         steps = [
             line["step"] for line in read_metrics(folder / "trials" / f"{trial.number:04d}") if "train/loss" in line
         ]
-        assert steps == list(range(1, 13))
+        assert steps == list(range(1, 121))

@@ -10,6 +10,7 @@ import raylm
 from raylm.cli.entry import main
 from raylm.errors import RaylmError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM
+from raylm.tuning.trials import Trial, write_trial
 
 
 @pytest.fixture
@@ -57,6 +58,6 @@ def test_a_newer_run_is_still_listed(newer_run: Path, capsys: pytest.CaptureFixt
 def test_a_newer_sweep_is_refused(tmp_path: Path) -> None:
     (tmp_path / ".raylm-sweep").touch()
     (tmp_path / "sweep.yaml").write_text("new_setting: 1")
-    (tmp_path / "journal.jsonl").write_text(json.dumps({"event": "attempt", "format": FORMAT + 1}) + "\n")
+    write_trial(tmp_path, Trial(0, {}, format=FORMAT + 1))
     with pytest.raises(RaylmError, match=OTHER_FORMAT_PROBLEM):
         raylm.sweep(resume=tmp_path)

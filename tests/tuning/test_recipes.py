@@ -8,8 +8,9 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig, qualify_overrides
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.resolve import resolve
-from raylm.tuning.run import _prepare_datasets, outline_sweep
-from raylm.tuning.trial_configs import TrialConfigs, compute_data_key, inline_base
+from raylm.tuning.datasets import SweepData
+from raylm.tuning.run import outline_sweep
+from raylm.tuning.trial_configs import TrialConfigs, inline_base
 from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -64,15 +65,15 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
     overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json", "data.sample=0.8"]
     config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", qualify_overrides(overrides))
     trial_configs = TrialConfigs(config, tmp_path / "sweep")
-    trials = trial_configs.check()
+    trials = [trial_configs.build(0, point) for point in trial_configs.build_grid()]
     assert config.scheduler.name == "none"
     assert {trial.training.early_stopping_patience for trial in trials} == {None}
 
-    datasets = _prepare_datasets(trial_configs, trials, tmp_path / "scratch")
+    datasets = SweepData(trial_configs.check(), tmp_path)
     validation_digests = set()
     trained = {}
     for trial in trials:
-        data = datasets[compute_data_key(resolve(trial).config)]
+        data = datasets.load({}, resolve(trial), tmp_path / "trial", tmp_path)
         assert data.evaluation
         validation_digests.add(data.evaluation[0].compute_digest())
         trained[trial.data.train_ratio, trial.run.seed] = set(data.table.stored["index"].to_pylist())

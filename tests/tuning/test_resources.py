@@ -1,16 +1,21 @@
 """Number of parallel trials, and resource requests that a cluster cannot meet."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
+from ray.tune import PlacementGroupFactory
 
 from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.training.job import Resources
+from raylm.tuning.ray_tune import request_resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
+from raylm.utils.cluster import HEAD
 from raylm.utils.placement import NODE_GROUP, Node
+from tests.tuning.support import make_trial_configs
 
 
 def config(**cluster: Any) -> TrainConfig:
@@ -20,11 +25,11 @@ def config(**cluster: Any) -> TrainConfig:
     )
 
 
-def test_the_number_of_parallel_trials_leaves_one_cpu_each_for_data() -> None:
+def test_the_number_of_parallel_trials_leaves_one_cpu_for_data() -> None:
     planned = plan_resources(
         [config(num_workers=2, cpus_per_worker=1)], ResourcesConfig(), "auto", [Node({"CPU": 10.0})]
     )
-    assert planned == (Resources(2, 1, False, threads=1, shares_nodes=True), 3)
+    assert planned == (Resources(2, 1, False, threads=1, shares_nodes=True), 4)
 
 
 def test_trials_with_fractions_of_gpus_share_them() -> None:
@@ -34,7 +39,7 @@ def test_trials_with_fractions_of_gpus_share_them() -> None:
     whole = plan_resources([config()], ResourcesConfig(), "auto", nodes)
     assert whole == (Resources(1, 1, True, threads=1), 1)
     none = plan_resources([config()], ResourcesConfig(gpus_per_worker=0), "auto", nodes)
-    assert none == (Resources(1, 1, False, threads=1, shares_nodes=True), 8)
+    assert none == (Resources(1, 1, False, threads=1, shares_nodes=True), 15)
 
 
 def test_trials_count_only_the_matching_nodes() -> None:
@@ -83,7 +88,7 @@ def test_trials_leave_gpus_for_their_engines() -> None:
             "no space for 1 worker with 3 CPUs each: the cluster has 2 nodes with 2 CPUs",
         ),
         ({}, {"gpus_per_worker": 1}, "auto", "1 worker needs 1 GPU, but the cluster has 0"),
-        ({}, {}, 3, "the cluster can only run 2 trials at a time, not 3. Set max_concurrent_trials=2"),
+        ({}, {}, 4, "the cluster can only run 3 trials at a time, not 4. Set max_concurrent_trials=3"),
     ],
 )
 def test_requests_that_the_cluster_can_never_meet_are_rejected(
@@ -97,7 +102,24 @@ def test_requests_that_the_cluster_can_never_meet_are_rejected(
 
 def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 8)
-    assert count_local_cpus([config(num_workers=2, cpus_per_worker=2)], "auto") == 10
+    assert count_local_cpus([config(num_workers=2, cpus_per_worker=2)], "auto") == 9
     assert count_local_cpus([config()], 3) == 8
     with pytest.raises(ClusterError, match=r"a trial needs 16 CPUs \(4 per worker\), but this machine has 8"):
         count_local_cpus([config(num_workers=2), config(num_workers=4, cpus_per_worker=4)], "auto")
+
+
+def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path) -> None:
+    configs = make_trial_configs(tmp_path, resources={"accelerator_type": "L4", "label_selector": {"team": "a"}})
+    resources = Resources(cpus_per_worker=2, use_gpu=True, gpus_per_worker=0.5)
+    bundle = {"CPU": 2, "GPU": 0.5, "accelerator_type:L4": 0.001}
+    expected = PlacementGroupFactory([bundle], bundle_label_selector=[{"team": "a"}])
+    assert request_resources(configs, resources, {}) == expected
+    on_ray_train = {
+        "cluster.num_workers": 2,
+        "training.strategy": "deepspeed",
+        "training.compile": True,
+        "optimizer.name": "paged_adamw_8bit",
+    }
+    for key, value in on_ray_train.items():
+        configs.build(0, {key: value})
+        assert request_resources(configs, resources, {key: value}).required_resources.keys() == {HEAD}

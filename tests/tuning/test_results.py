@@ -1,59 +1,52 @@
 """The rows of results.csv, and the configuration in best.yaml."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
+import torch
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
-from raylm.tuning.journal import SweepState, Trial, TrialReport
-from raylm.tuning.results import build_result_rows, finish_sweep
+from raylm.runs.checkpoints.layout import CheckpointMeta
+from raylm.runs.checkpoints.state import Piece
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.tuning.results import finish_sweep
 from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import Trial, TrialReport
+from tests.tuning.support import RATE, make_reports, make_trial_configs
 
 
-@pytest.fixture
-def sweep(tmp_path: Path) -> tuple[TrialConfigs, SweepState]:
-    config = load_config(
-        SweepConfig,
-        {
-            "base": {"model": {"path": "m"}, "data": {"train": "d"}},
-            "space": {"optimizer.name": {"choice": ["adamw", "sgd"]}, "optimizer.learning_rate": "suggested"},
-            "budget": {"trials": 9},
-        },
-    )
-    trials = {}
-    for number in range(6):
-        settings: dict[str, Any] = {
-            "optimizer.name": ["adamw", "sgd"][number % 2],
-            "optimizer.learning_rate": 10.0 ** -(1 + number),
-        }
-        reports = [TrialReport(step, 2.0 - number / 10 - step / 100, 2, step * 8) for step in (1, 2)]
-        trials[number] = Trial(number, settings, "finished", reports=reports)
-    trials[5].state = "failed"
-    trials[5].reason = "<b>out</b> of memory"
-    trials[6] = Trial(6, {"optimizer.name": "sgd"}, "failed", "the loss is nan")
-    return TrialConfigs(config, tmp_path), SweepState(trials, seconds=61.0)
+def test_the_table_has_exact_values_and_the_best_trial_first(tmp_path: Path) -> None:
+    trials = [
+        Trial(0, {}, "failed", "None", make_reports([0.5])),
+        Trial(1, {RATE: 0.00011000000000000002}, "finished", reports=make_reports([1.0, 3.0])),
+    ]
+    table = finish_sweep(make_trial_configs(tmp_path), trials, interrupted=False).trials_dataframe
+    assert table.fillna("").to_numpy().tolist() == [
+        [1, "finished", 1.0, 1, 3.0, 2, 16, 0.00011000000000000002, ""],
+        [0, "failed", "", "", 0.5, 1, 8, "", "None"],
+    ]
 
 
-def test_the_best_trial_is_first_and_those_without_a_report_are_last(sweep: tuple[TrialConfigs, SweepState]) -> None:
-    trial_configs, state = sweep
-    rows = build_result_rows(trial_configs, state)
-    assert [row["trial"] for row in rows] == [5, 4, 3, 2, 1, 0, 6]
-    assert (rows[1]["value"], rows[1]["step"], rows[1]["tokens"]) == (1.58, 2, 16)
-    assert rows[-1]["optimizer.learning_rate"] is None
-
-
-def test_the_table_of_trials_has_the_exact_values(sweep: tuple[TrialConfigs, SweepState]) -> None:
-    trial_configs, state = sweep
-    state.trials[4].settings["optimizer.learning_rate"] = 0.00011000000000000002
-    state.trials[6].reason = "None"
-    table = finish_sweep(trial_configs, state, interrupted=False, started=0.0).trials_dataframe
-    assert table["trial"].tolist() == [5, 4, 3, 2, 1, 0, 6]
-    assert table["optimizer.learning_rate"][1] == 0.00011000000000000002
-    assert table["value"].isna().tolist() == [False] * 6 + [True]
-    assert table["reason"][6] == "None"
+def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp_path: Path) -> None:
+    configs = make_trial_configs(tmp_path, export_best=False)
+    trials = [
+        Trial(0, {}, "finished", reports=make_reports([0.2, 0.9])),
+        Trial(1, {}, "finished", reports=make_reports([0.5, 0.4])),
+        Trial(2, {}, "unfinished", reports=make_reports([0.1])),
+    ]
+    for trial in trials:
+        writer = CheckpointWriter(configs.trial_dir(trial.number) / "checkpoints", asynchronous=False)
+        for report in trial.reports:
+            writer.save({"w": Piece(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step, score=report.value))
+    assert finish_sweep(configs, trials, interrupted=True).best == 2
+    assert {path.parent.parent.name for path in tmp_path.glob("trials/*/*/step-*")} == {"0000", "0002"}
+    trials[2].state = "failed"
+    result = finish_sweep(configs, trials, interrupted=False)
+    assert Path(result.checkpoint or "").resolve() == tmp_path / "trials/0000/checkpoints/step-00000001"
+    finish_sweep(configs, trials[2:], interrupted=False)
+    assert not list(tmp_path.glob("best*"))
 
 
 @pytest.mark.parametrize("run", [{}, {"dir": "mine"}, {"dir": "mine", "storage_path": "s3://bucket/runs"}])
@@ -68,7 +61,7 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     space = {"optimizer.learning_rate": {"choice": [0.5]}}
     trial_configs = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
     trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[TrialReport(1, 2.0, 1, 8)])
-    result = finish_sweep(trial_configs, SweepState({0: trial}), interrupted=False, started=0.0)
+    result = finish_sweep(trial_configs, [trial], interrupted=False)
     assert result.best_config is not None
     best = load_config(TrainConfig, result.best_config)
     expected = load_config(TrainConfig, base)

@@ -1,100 +1,50 @@
-"""`raylm.sweep` on a Ray cluster: trials, a failing trial, the best checkpoint, and the cleanup."""
+"""`raylm.sweep` on Ray Tune, with real trials."""
 
-import csv
 import json
+import os
+import signal
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
+from ray.tune.schedulers import FIFOScheduler
 
 import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError, RunDirError
-from raylm.runs.checkpoints.layout import open_state, read_meta
-from raylm.runs.metrics import read_events, read_metrics
-from raylm.tuning.journal import read_journal
-from tests.conftest import PAIRS
+from raylm.runs.attempts import read_attempts
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.metrics import read_events, read_latest_metrics
+from raylm.tuning.trials import locate_trial, read_trials
+from tests.in_process import train
+from tests.tiny import build_tiny_model
+from tests.tuning.support import RATE, read_losses
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("ray_cluster")
+pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.timeout(900)]
 
 
-@pytest.fixture
-def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[str, Any]:
-    return {
-        "base": {
-            "model": {"path": str(tiny_model_dir)},
-            "data": {"train": str(write_dataset(PAIRS)), "eval": str(write_dataset(PAIRS[:6], "e.json"))},
-            "training": {"global_batch_size": 4, "max_steps": 4, "num_epochs": 9, "eval_interval_steps": 1},
-            "optimizer": {"max_grad_norm": 1e9},
-            "metrics": {"report_to": []},
-        },
-        "set": {"data.max_seq_len": 64, "training.precision": "fp32", "schedule.name": "constant"},
-        "dir": str(tmp_path / "sweep"),
-        "space": {"optimizer.learning_rate": {"choice": [3e-2, 1e30, 1e-5]}},
-        "search": "grid",
-        "max_concurrent_trials": 2,
-    }
+def list_first_steps(folder: Path) -> list[list[int]]:
+    """Returns the steps from which each trial has started."""
+    return [[attempt.first_step for attempt in read_attempts(run)] for run in sorted(folder.glob("trials/*"))]
 
 
-@pytest.mark.slow
-def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
-    settings: dict[str, Any], ray_cluster: Any
-) -> None:
-    """The best report and its checkpoint are kept. No actor or placement group is left."""
-    settings["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
-    settings["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
-    settings["max_concurrent_trials"] = 1  # the best trial reaches the rung first
-    settings["base"]["training"]["max_steps"] = 8
-    result = raylm.sweep(settings)
-    sweep = Path(result.sweep_dir)
-    assert result.states == {"finished": 1, "failed": 1, "stopped": 1}
-    assert not result.interrupted
-    state = read_journal(sweep)
-    failed = state.trials[1]
-    assert failed.settings == {"optimizer.learning_rate": 1e30}
-    assert "the gradient norm nan; the weights were not updated" in failed.reason
-    assert state.trials[2].reports[-1].step == 4
-    assert max(line["step"] for line in read_metrics(sweep / "trials/0002")) <= 5  # the decision costs one step
-    evaluations = {
-        number: {
-            line["step"]: line["eval/loss"]
-            for line in read_metrics(sweep / "trials" / f"{number:04d}")
-            if "eval/loss" in line
-        }
-        for number in (0, 2)
-    }
-    value, number, step = min((loss, n, s) for n, found in evaluations.items() for s, loss in found.items())
-    assert (result.best, result.step, result.value) == (number, step, value)
-    assert {report.step: report.value for report in state.trials[0].reports} == evaluations[0]
-    assert result.checkpoint is not None
-    meta = read_meta(Path(result.checkpoint))
-    assert meta.step == step
-    open_state(Path(result.checkpoint), meta)  # raises an error if a file is damaged
-    assert not list((sweep / "trials" / "0002").glob("checkpoints/step-*"))  # only the best trial keeps them
-    assert (sweep / "best" / "export" / "model.safetensors").is_file()
-    best = load_config(TrainConfig, sweep / "best.yaml")
-    assert best.optimizer.learning_rate == 3e-2
-    assert best.export.enabled
-    for folder in (sweep / "trials").iterdir():
-        assert "tokenizing" not in [event["phase"] for event in read_events(folder)]
-    rows = list(csv.DictReader(Path(result.results).read_text().splitlines()))
-    assert rows[0]["trial"] == "0"
-    assert {row["state"] for row in rows} == {"finished", "failed", "stopped"}
-    _check_cleanup(ray_cluster)
-    with pytest.raises(RunDirError, match=r"contains another sweep.*--resume"):
-        raylm.sweep(settings)
-    before = (sweep / "journal.jsonl").read_text()
-    again = raylm.sweep(resume=sweep)
-    assert (again.best, again.step) == (result.best, result.step)
-    starts = [line for line in (sweep / "journal.jsonl").read_text().splitlines() if '"start"' in line]
-    assert len(starts) == 3 == before.count('"start"')
+def read_pid(run_dir: Path) -> int:
+    return int(json.loads((run_dir / "ranks/00000.json").read_text())["pid"])
 
 
-def _check_cleanup(ray: Any) -> None:
-    """Checks that no placement group and no CPU is in use. Ray needs a moment to notice killed processes."""
+def check_same_losses(sweep: dict[str, Any], number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compares a trial with a separate run of its settings."""
+    monkeypatch.setattr("os.cpu_count", lambda: 1)  # a trial has one thread
+    folder = Path(sweep["dir"])
+    run_dir = folder.parent / f"separate-{number}"
+    train(sweep["base"], {**read_trials(folder)[number].settings, "run.dir": run_dir, "export.enabled": False})
+    assert read_losses(locate_trial(folder, number)) == read_losses(run_dir)
 
+
+def wait_until_free(ray: ModuleType) -> None:
     def is_free() -> bool:
         groups = ray.util.placement_group_table().values()
         return all(group["state"] == "REMOVED" for group in groups) and ray.available_resources().get("CPU") == 6
@@ -102,20 +52,145 @@ def _check_cleanup(ray: Any) -> None:
     wait_until(is_free, "no placement group and no CPU is in use")
 
 
-def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(settings: dict[str, Any]) -> None:
+def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
+    sweep: dict[str, Any], ray_cluster: ModuleType
+) -> None:
+    """Trial 1 reports the best loss of all, and then fails. Trial 2 is added later, and ASHA still knows trial 0."""
+
+    class FailLate(raylm.Callback):
+        def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
+            if run.config.optimizer.learning_rate == 3e-2 and run.step == 3:
+                raise ValueError("too good")
+
+    sweep["space"] = {RATE: {"choice": [1e-3, 3e-2, 1e-5]}}
+    sweep["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
+    sweep["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
+    settings = {"training.callbacks": [FailLate()], "metrics.report_to": ["tensorboard"]}
+    folder = Path(sweep["dir"])
+    result = raylm.sweep(sweep, {**settings, "budget.trials": 2})
+    trials = read_trials(folder)
+    assert trials[1].last.value < trials[0].last.value == result.value
+    assert (trials[1].state, trials[1].reason) == ("failed", "ValueError: too good")
+    grid = result.result_grid
+    best = grid.get_best_result("eval/loss", "min", scope="all")
+    assert best.config == result.settings == {RATE: 1e-3}
+    assert grid.get_dataframe()["eval/loss"].tolist() == [trial.last.value for trial in trials.values()]
+    assert grid.num_errors == 1
+
+    with pytest.raises(RunDirError, match=r"contains another sweep.*--resume"):
+        raylm.sweep(sweep)
+    result = raylm.sweep(resume=folder, overrides={**settings, "budget.trials": 3})
+    assert result.trials_dataframe["state"].tolist() == ["finished", "stopped", "failed"]
+    assert list_first_steps(folder) == [[0], [0], [0]]
+    assert read_latest_metrics(locate_trial(folder, 2))["step"] == 2
+    assert not list(folder.glob("trials/0002/checkpoints/step-*"))
+    assert read_meta(Path(result.checkpoint or "")).eval_loss == result.value
+    assert (folder / "best/export/model.safetensors").is_file()
+    assert load_config(TrainConfig, folder / "best.yaml").optimizer.learning_rate == 1e-3
+    for run_dir in folder.glob("trials/*"):
+        assert "tokenizing" not in [event["phase"] for event in read_events(run_dir)]
+        assert json.loads((run_dir / "tracking/tensorboard.json").read_text())["sent"]["eval/loss"] >= 2
+    wait_until_free(ray_cluster)
+
+
+def test_twenty_trials_share_one_process_and_equal_separate_runs(
+    sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The model has 13 MB, and four times as much with gradients and optimizer state."""
+    model = build_tiny_model(tmp_path / "model", hidden_size=256, intermediate_size=2048, attention_dropout=0.1)
+    sweep["base"] |= {"model.path": str(model), "training.max_steps": 2, "training.global_batch_size": 1}
+    sweep["space"] = {
+        "optimizer.name": {"choice": ["adamw", "sophia", "lion", "sgd", "adam"]},
+        "training.method": {"choice": ["full", "lora", "lisa", "qlora"]},
+        "lisa.num_active_layers": {"choice": [1], "when": {"training.method": "lisa"}},
+    }
+    assert raylm.sweep(sweep, {"export_best": False}).states == {"finished": 20}
+    runs = sorted(tmp_path.glob("sweep/trials/*"))
+    assert len({read_pid(run) for run in runs}) == 1
+    memory = [read_latest_metrics(run)["memory/host_gib"] for run in runs]
+    assert memory[-1] - memory[7] < 0.05, memory
+    for number in (4, 16, 17, 18, 19):
+        check_same_losses(sweep, number, monkeypatch)
+
+
+@pytest.mark.slow
+def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
+    sweep: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Trial 0 diverges, trial 1 is killed twice, and trial 2 once."""
+
+    class Die(raylm.Callback):
+        def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
+            num_kills = {2e-3: 2, 1e-3: 1}.get(run.config.optimizer.learning_rate, 0)
+            if run.step == 3 and run.job.attempt_number < num_kills:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
+    settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "export_best": False}
+    folder = Path(sweep["dir"])
+    result = raylm.sweep(sweep, settings)
+    assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]
+    assert "died" in read_trials(folder)[1].reason
+    assert list_first_steps(folder) == [[0], [0, 2], [0, 2], [0]]
+    table = result.result_grid[2].metrics_dataframe
+    assert table is not None
+    assert table["step"].tolist() == [2, 4]
+    assert raylm.sweep(resume=folder, overrides=settings, retry_failed=True).best == 1
+    for number in (1, 2, 3):
+        check_same_losses(sweep, number, monkeypatch)
+
+
+def test_a_scheduler_can_pause_trials_and_cannot_undo_finished_ones(
+    sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    decision = tmp_path / "decision"
+
+    class FromFile(FIFOScheduler):
+        def on_trial_result(self, tune_controller: object, trial: object, result: dict[str, object]) -> str:
+            return decision.read_text()
+
+    settings = {"scheduler": FromFile(), "export_best": False}
+    decision.write_text(FromFile.PAUSE)
+    assert raylm.sweep(sweep, settings).states == {"finished": 2}
+    assert list_first_steps(tmp_path / "sweep") == [[0, 2], [0, 2]]
+    decision.write_text(FromFile.STOP)
+    result = raylm.sweep(resume=sweep["dir"], overrides=settings)
+    assert (result.states, result.step) == ({"finished": 2}, 4)
+    assert result.result_grid.get_dataframe()["eval/loss"].tolist() == pytest.approx(result.trials_dataframe["value"])
+    check_same_losses(sweep, 0, monkeypatch)
+
+
+@pytest.mark.slow
+def test_a_token_budget_stops_a_two_worker_trial_and_a_larger_one_continues_it(
+    sweep: dict[str, Any], ray_cluster: ModuleType
+) -> None:
+    sweep["space"] = {"cluster.num_workers": {"choice": [2, 1]}}
+    sweep["base"] |= {"training.max_steps": 8}
+    folder = Path(sweep["dir"])
+    assert raylm.sweep(sweep, {"budget.tokens": 1, "export_best": False}).states == {"unfinished": 1}
+    wait_until_free(ray_cluster)
+    assert raylm.sweep(resume=folder, overrides={"budget.tokens": 10**6}).states == {"finished": 2}
+    assert list_first_steps(folder)[0][1] >= 2
+    two, one = ([report.value for report in trial.reports] for trial in read_trials(folder).values())
+    assert two == pytest.approx(one, rel=1e-3)
+
+
+def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(sweep: dict[str, Any]) -> None:
     with pytest.raises(ClusterError, match="1 worker needs 1 GPU, but the cluster has 0"):
-        raylm.sweep(settings, {"resources.gpus_per_worker": 1})
-    with pytest.raises(ClusterError, match="can only run 3 trials at a time, not 9"):
-        raylm.sweep(settings, {"max_concurrent_trials": 9})
-    assert not read_journal(Path(settings["dir"])).trials
-
-
-def test_a_resumed_sweep_must_have_the_same_configuration(settings: dict[str, Any], tmp_path: Path) -> None:
-    with pytest.raises(RunDirError, match="contains no sweep"):
-        raylm.sweep(resume=tmp_path)
-    folder = Path(settings["dir"])
-    with pytest.raises(ClusterError):
-        raylm.sweep(settings, {"max_concurrent_trials": 9})
+        raylm.sweep(sweep, {"resources.gpus_per_worker": 1})
+    with pytest.raises(ClusterError, match="can only run 5 trials at a time, not 9"):
+        raylm.sweep(sweep, {"max_concurrent_trials": 9})
+    assert not read_trials(Path(sweep["dir"]))
     with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
-        raylm.sweep(resume=folder, overrides={"space.optimizer.learning_rate": {"choice": [1.0]}})
-    assert json.loads((folder / "journal.jsonl").read_text() or "{}") == {}
+        raylm.sweep(resume=sweep["dir"], overrides={f"space.{RATE}": {"choice": [1.0]}})
+
+
+def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_cluster: ModuleType) -> None:
+    others = ray_cluster.util.placement_group([{"CPU": 6}])
+    try:
+        assert others.wait(60)
+        with pytest.raises(ClusterError, match="no room for a trial within 1 s"):
+            raylm.sweep(sweep, {"cluster.start_timeout_s": 1})
+    finally:
+        ray_cluster.util.remove_placement_group(others)
+    wait_until_free(ray_cluster)

@@ -1,90 +1,85 @@
-"""Reports of a running trial, without Ray: each is a checkpoint with its metric."""
+"""A trial's training run and its reports, in this process."""
 
-import json
-import threading
-from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import asdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import pytest
 
-from raylm.config.load import load_config
-from raylm.config.train import TrainConfig
-from raylm.data.batching.sampler import PackingOptions, plan_run
 from raylm.errors import TrainingError
-from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
-from raylm.runs.control import PAUSE_FILE
-from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources, WorkerResult
-from raylm.tuning.controller import TrialPlan
-from raylm.tuning.journal import TrialReport
+from raylm.runs.attempts import read_attempts
+from raylm.runs.control import NO_IMPROVEMENT
+from raylm.training.job import Resources
+from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial
+from raylm.tuning.trials import Trial
+from tests.tuning.support import RATE, load_sweep, read_losses
+
+Start = Callable[[Trial, dict[str, object]], RunningTrial]
 
 
 @pytest.fixture
-def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., RunningTrial]:
-    """Starts a trial of 9 steps with 10 tokens each. train: runs in place of the training."""
+def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
+    def start_trial(trial: Trial, overrides: dict[str, object]) -> RunningTrial:
+        configs = load_sweep(sweep, overrides)
+        running = RunningTrial(trial, configs, SweepData(configs.check(), tmp_path), Resources(threads=1))
+        stack.callback(running.stop)
+        return running
 
-    def begin(train: Callable[[], None], *, interval: int | None = 3, mode: str = "min") -> RunningTrial:
-        settings = {"model.path": "m", "data.train": "d", "run.dir": str(tmp_path / "run"), "checkpoint.mode": mode}
-        resolved: Any = SimpleNamespace(config=load_config(TrainConfig, settings))
-        lengths = np.full(9, 10)
-        order = plan_run(lengths, PackingOptions(10, False, False, 0), num_epochs=1, global_batch_size=1)
-        data = SimpleNamespace(order=order, table=SimpleNamespace(lengths=lengths))
-        job = SimpleNamespace(run=RunDir(tmp_path / "run"), num_steps=9)
-        job.run.path.mkdir(exist_ok=True)
-        monkeypatch.setattr("raylm.tuning.trainable.begin_trial", lambda *_: nullcontext((job, data)))
-        monkeypatch.setattr("raylm.tuning.trainable.train_trial", lambda *_: train() or WorkerResult(9, None))
-        return RunningTrial(TrialPlan(0, resolved, "eval/loss", interval, 0, Resources(1, 1, False)), {})
-
-    return begin
+    with ExitStack() as stack:
+        yield start_trial
 
 
-def save(run: Path, step: int, score: float | None) -> None:
-    hidden = run / "new"
-    folder = run / "checkpoints" / format_checkpoint_name(step)
-    hidden.mkdir()
-    (hidden / "checkpoint.json").write_text(json.dumps(asdict(CheckpointMeta(step, score=score))))
-    folder.parent.mkdir(exist_ok=True)
-    hidden.rename(folder)
+def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(start: Start, tmp_path: Path) -> None:
+    run_dir = tmp_path / "sweep/trials/0000"
+    first = start(Trial(0, {}), {})
+    first.advance()
+    first.stop()
+    assert read_losses(run_dir)[-1][:2] == (2, "eval/loss")
+
+    trial = Trial(0, {})
+    second = start(trial, {})
+    second.advance()
+    second.advance()
+    evaluations = [(step, loss) for step, name, loss in read_losses(run_dir) if name == "eval/loss"]
+    assert [(report.step, report.value) for report in trial.reports] == evaluations
+    assert [report.progress for report in trial.reports] == [50, 100]
+    assert [attempt.first_step for attempt in read_attempts(run_dir)] == [0, 2]
+    assert trial.state == "finished"
 
 
-def test_a_training_pauses_after_each_report(start: Any, tmp_path: Path) -> None:
-    may_continue = threading.Event()
-
-    def train() -> None:
-        save(tmp_path / "run", 3, 2.0)
-        may_continue.wait(30)
-        save(tmp_path / "run", 6, None)  # before a preemption, without an evaluation
-        save(tmp_path / "run", 9, 1.0)
-
-    trial = start(train)
-    assert trial.wait_for_report() == (TrialReport(3, 2.0, 9, 30), False)
-    assert (tmp_path / "run" / PAUSE_FILE).read_text() == "3"
-    may_continue.set()
-    assert trial.wait_for_report() == (TrialReport(9, 1.0, 9, 90), True)
-    assert (tmp_path / "run" / PAUSE_FILE).read_text() in ("6", "9")
-
-
-def test_a_trial_without_intervals_has_one_report(start: Any, tmp_path: Path) -> None:
-    """Accuracies are stored with the opposite sign, because the best checkpoint has the lowest score."""
-    trial = start(lambda: save(tmp_path / "run", 9, -0.75), interval=None, mode="max")
-    assert trial.wait_for_report() == (TrialReport(9, 0.75, 9, 90), True)
+@pytest.mark.parametrize(
+    ("overrides", "steps", "reason"),
+    [
+        ({"training.eval_interval_steps": None, "checkpoint.interval_steps": 1}, [4], ""),
+        ({"training.eval_interval_steps": None, "training.evals_per_epoch": 3, "data.packing": False}, [3, 4], ""),
+        ({"metric": "train/loss", "checkpoint.interval_steps": 3}, [3, 4], ""),
+        ({"mode": "max", "training.early_stopping_patience": 1, "training.max_steps": 8}, [2, 4], NO_IMPROVEMENT),
+    ],
+)
+def test_every_checkpoint_with_the_metric_is_a_report(
+    overrides: dict[str, object], steps: list[int], reason: str, start: Start
+) -> None:
+    trial = Trial(0, {RATE: 1e-2})
+    running = start(trial, overrides)
+    while not trial.has_ended:
+        running.advance()
+    assert [report.step for report in trial.reports] == steps
+    assert trial.reason == reason
+    assert trial.last.value == trial.last.metrics[str(overrides.get("metric", "eval/loss"))]
 
 
-def test_a_training_that_stops_between_reports_has_no_new_one(start: Any, tmp_path: Path) -> None:
-    assert start(lambda: save(tmp_path / "run", 2, None)).wait_for_report() == (None, True)
-
-
-def test_errors_and_infinite_metrics_fail_the_trial(start: Any, tmp_path: Path) -> None:
-    def fail() -> None:
-        raise MemoryError("no memory")
-
-    with pytest.raises(MemoryError, match="no memory"):
-        start(fail).wait_for_report()
-    with pytest.raises(TrainingError, match="step 9: eval/loss is nan"):
-        start(lambda: save(tmp_path / "run", 9, float("nan"))).wait_for_report()
+@pytest.mark.parametrize(
+    ("rate", "overrides", "message"),
+    [
+        (1e30, {}, "the weights were not updated"),
+        (1e4, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
+        (1e-3, {"training.max_time_s": 1e-9}, "ended before it reported eval/loss"),
+    ],
+)
+def test_a_trial_without_a_finite_metric_fails(
+    rate: float, overrides: dict[str, object], message: str, start: Start
+) -> None:
+    with pytest.raises(TrainingError, match=message):
+        start(Trial(0, {RATE: rate}), overrides).advance()

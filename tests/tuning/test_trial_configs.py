@@ -46,7 +46,7 @@ def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any]
     assert not trial.export.enabled
     assert (trial.metrics.group, trial.metrics.run_name) == ("sweep", "sweep-0003")
     assert trial_configs.metric == "train/loss"
-    assert trial_configs.get_report_interval(trial) is None
+    assert not trial.checkpoint.has_interval
 
 
 def test_the_advice_for_a_deepspeed_file_gives_trials_and_best_yaml_the_same_batch(settings: dict[str, Any]) -> None:
@@ -59,7 +59,7 @@ def test_the_advice_for_a_deepspeed_file_gives_trials_and_best_yaml_the_same_bat
     settings["base"]["deepspeed.config"] = zero
     settings["base"] |= dict(setting.split("=") for setting in caught.value.remedy.split("`")[1].split())
     trial_configs = make_trial_configs(settings)
-    for config in (*trial_configs.check(), trial_configs.merge({})):
+    for config in (*(run.config for _, run in trial_configs.check()), trial_configs.merge({})):
         assert (config.training.global_batch_size, config.training.micro_batch_size) == (16, 2)
 
 
@@ -83,7 +83,7 @@ def test_checkpoints_are_saved_at_every_evaluation(settings: dict[str, Any], wri
     trial_configs = make_trial_configs(settings, evaluation)
     trial = trial_configs.build(0, {})
     assert trial_configs.metric == "eval/loss"
-    assert (trial.checkpoint.interval_steps, trial_configs.get_report_interval(trial)) == (2, 2)
+    assert (trial.checkpoint.interval_steps, trial.checkpoint.saves_per_epoch) == (2, None)
     other = [evaluation["set"]["data.eval"], str(write_dataset(PAIRS[:2], "f.json"))]
     several = {"set": {**evaluation["set"], "data.eval": other}, "metric": "eval/f/loss"}
     assert make_trial_configs(settings, several).metric == "eval/f/loss"
@@ -100,7 +100,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
     trial_configs = make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqa/accuracy"})
     assert trial_configs.config.mode == "max"
     trial_configs.check()
-    assert trial_configs.get_report_interval(trial_configs.build(0, {})) == 2
+    assert trial_configs.build(0, {}).checkpoint.interval_steps == 2
     with pytest.raises(ConfigError, match=r"Did you mean eval/piqa/accuracy\?"):
         make_trial_configs(settings, {"set": evaluation, "metric": "eval/piqua/accuracy"}).check()
 
@@ -236,7 +236,7 @@ def test_a_setting_without_an_active_dimension_has_the_value_of_the_base(setting
         ],
     }
     trial_configs = make_trial_configs({**settings, "space": space})
-    assert [config.optimizer.weight_decay for config in trial_configs.check()] == [0.1]
+    assert [run.config.optimizer.weight_decay for _, run in trial_configs.check()] == [0.1]
 
 
 def test_a_space_whose_conditions_are_never_met_is_rejected(settings: dict[str, Any]) -> None:

@@ -19,11 +19,9 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.data.sources.objects import load_with_objects
 from raylm.errors import ConfigError
-from raylm.tuning.journal import SweepState
 from raylm.tuning.run import MARKER, SWEEP_FILE
-from raylm.tuning.search import Search
 from raylm.tuning.space import sample_point
-from tests.tuning.simulation import RATE, SWEEP, make_trial_configs, write_events
+from tests.tuning.support import RATE, SWEEP
 
 
 def load(**overrides: Any) -> SweepConfig:
@@ -80,17 +78,6 @@ def test_grid_search_is_a_choice_in_a_grid(key: str, values: list[object]) -> No
     config = load(space={key: tune.grid_search(values)})
     assert dump(config) == dump(load(space={key: tune.choice(values)}, search="grid"))
     assert load(space={key: tune.choice(values)}).search.name == "random"
-
-
-def test_tpe_suggests_only_multiples(tmp_path: Path) -> None:
-    space = {RATE: tune.qloguniform(0.1, 0.3, 0.1), "run.seed": tune.qrandint(4, 12, 4)}
-    search = Search(make_trial_configs(tmp_path, space=space, search={"name": "optuna", "startup_trials": 2}))
-    state = SweepState()
-    for number in range(4):
-        settings = search.suggest(number, state) or {}
-        assert settings[RATE] in (0.1, 0.2, 0.3)
-        assert settings["run.seed"] in (4, 8, 12)
-        state = write_events(tmp_path, number, [settings[RATE]], settings=settings, end="finished")
 
 
 @pytest.mark.parametrize(

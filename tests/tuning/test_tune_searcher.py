@@ -13,9 +13,10 @@ from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Repeater,
 from ray.tune.search.optuna import OptunaSearch
 
 from raylm.errors import ConfigError
-from raylm.tuning.journal import SweepState, read_journal
-from raylm.tuning.search import Search
-from tests.tuning.simulation import RATE, make_trial_configs, write_events
+from raylm.tuning.ray_tune import ResumingSearcher
+from raylm.tuning.search import preview_trials
+from raylm.tuning.trials import read_trials
+from tests.tuning.support import RATE, make_recorder, make_trial_configs, run_search
 
 
 def compute_loss(settings: dict[str, Any]) -> float:
@@ -24,15 +25,8 @@ def compute_loss(settings: dict[str, Any]) -> float:
 
 def run_attempt(folder: Path, count: int, **overrides: Any) -> list[dict[str, Any]]:
     """Adds trials to a sweep, one after the other. Returns their settings."""
-    search = Search(make_trial_configs(folder, **overrides))
-    state = read_journal(folder)
-    for _ in range(count):
-        number = len(state.trials)
-        settings = search.suggest(number, state)
-        assert settings is not None
-        loss = compute_loss(settings)
-        state = write_events(folder, number, [loss, loss + number], settings=settings, end="finished")
-    return [trial.settings for trial in state.trials.values()][-count:]
+    trials = run_search(folder, len(read_trials(folder)) + count, compute_loss, **overrides)
+    return [trial.settings for trial in trials][-count:]
 
 
 def test_a_resumed_searcher_with_a_seed_suggests_what_it_would_without_raylm(tmp_path: Path) -> None:
@@ -64,12 +58,9 @@ def test_a_searcher_without_a_seed_learns_the_real_settings_of_earlier_trials(tm
 
     searcher = InspectedSearch(points_to_evaluate=[{RATE: 0.01}])
     earlier = run_attempt(tmp_path, 3, search=searcher)
-    write_events(tmp_path, 3, [0.0], settings={RATE: 0.02}, end="failed")
-    write_events(tmp_path, 4, [0.5], settings={RATE: 0.03})  # unfinished
-    search = Search(make_trial_configs(tmp_path, search=searcher))
-    assert search.suggest(5, write_events(tmp_path, 4, [0.7], end="finished")) not in (None, *earlier)
+    run_attempt(tmp_path, 1, search=searcher)
     assert earlier[0] == {RATE: 0.01}
-    assert learned == [*[(settings, compute_loss(settings)) for settings in earlier], ({RATE: 0.03}, 0.5)]
+    assert learned == [(settings, compute_loss(settings)) for settings in earlier]
 
 
 class ListSearcher(Searcher):
@@ -88,21 +79,19 @@ class ListSearcher(Searcher):
 
 def test_a_searcher_can_wait_for_running_trials_and_end_the_sweep(tmp_path: Path) -> None:
     searcher = ConcurrencyLimiter(ListSearcher([{"optimizer": {"learning_rate": 0.1}}, {RATE: 0.01}]), 1)
-    search = Search(make_trial_configs(tmp_path, search=searcher))
-    assert search.suggest(0, SweepState()) == {RATE: 0.1}
-    assert search.suggest(1, write_events(tmp_path, 0, [1.0], settings={RATE: 0.1})) is None
-    assert search.num_trials == 30
-    assert search.suggest(1, write_events(tmp_path, 0, end="failed")) == {RATE: 0.01}
-    write_events(tmp_path, 0, [1.0], end="finished")  # retried
-    assert search.suggest(2, write_events(tmp_path, 1, [1.0], settings={RATE: 0.01}, end="stopped")) is None
-    assert search.num_trials == 2
+    search = ResumingSearcher(make_recorder(make_trial_configs(tmp_path, search=searcher)))
+    for trial_id, rate in (("a", 0.1), ("b", 0.01)):
+        assert search.suggest(trial_id) == {RATE: rate}
+        assert search.suggest("too early") is None
+        search.on_trial_complete(trial_id, error=True)
+    assert search.suggest("c") == Searcher.FINISHED
 
 
-def test_a_searcher_that_cannot_learn_earlier_results_is_not_resumed(tmp_path: Path) -> None:
-    write_events(tmp_path, 0, [1.0], settings={RATE: 0.1}, end="finished")
-    Search(make_trial_configs(tmp_path, search=ListSearcher([{RATE: 0.1}])))
-    with pytest.raises(ConfigError, match="other settings for trial 0 than before, and has no add_evaluated_point"):
-        Search(make_trial_configs(tmp_path, search=ListSearcher([{RATE: 0.2}])))
+def test_earlier_trials_keep_their_settings_whatever_the_searcher_suggests_now(tmp_path: Path) -> None:
+    earlier = run_attempt(tmp_path, 2, search=ListSearcher([{RATE: 0.1}, {RATE: 0.2}]))
+    search = ResumingSearcher(make_recorder(make_trial_configs(tmp_path, search=ListSearcher([{RATE: 0.3}]))))
+    assert [search.suggest(trial_id) for trial_id in "abc"] == [*earlier, Searcher.FINISHED]
+    search.on_trial_complete("a")
 
 
 def test_a_variant_generator_has_its_points_and_seed(tmp_path: Path) -> None:
@@ -111,10 +100,6 @@ def test_a_variant_generator_has_its_points_and_seed(tmp_path: Path) -> None:
     settings = {"search": generator, "space": {RATE: rates}}
     suggestions = run_attempt(tmp_path, 3, **settings) + run_attempt(tmp_path, 1, **settings)
     assert suggestions == [{RATE: pytest.approx(rate)} for rate in (0.01, *rates.sample(size=3, random_state=3))]
-    state = write_events(
-        tmp_path, 4, settings=Search(make_trial_configs(tmp_path, **settings)).suggest(4, read_journal(tmp_path))
-    )
-    assert Search(make_trial_configs(tmp_path, **settings)).suggest(5, state) is None
 
 
 def test_conditions_on_the_base_are_resolved_for_a_searcher(tmp_path: Path) -> None:
@@ -126,16 +111,16 @@ def test_conditions_on_the_base_are_resolved_for_a_searcher(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("searcher", "space", "message"),
     [
-        (ConcurrencyLimiter(OptunaSearch(metric="loss"), 2), {}, "OptunaSearch has metric='loss', but the sweep"),
-        (OptunaSearch(mode="max"), {}, "has mode='max', but the sweep has mode='min'"),
-        (OptunaSearch({RATE: FloatDistribution(0.1, 1)}), {}, "has its own search space"),
-        (OptunaSearch(storage=InMemoryStorage()), {}, "has a storage"),
+        (ConcurrencyLimiter(OptunaSearch(metric="loss"), 2), {}, "OptunaSearch has metric='loss'"),
+        (OptunaSearch(mode="max"), {}, "has mode='max'"),
+        (OptunaSearch({RATE: FloatDistribution(0.1, 1)}), {}, "has its own space"),
+        (OptunaSearch(storage=InMemoryStorage()), {}, "has its own storage"),
         (OptunaSearch(points_to_evaluate=[{"optimizer/learning_rate": 0.1}]), {}, f"keys of the space: {RATE}"),
         (OptunaSearch(), {RATE: "suggested", "optimizer.name": tune.choice(["adamw"])}, "depends on space.optimizer"),
-        (Repeater(OptunaSearch(), 2), {}, "Repeater repeats trials"),
-        (ListSearcher([{"lr": 0.1}]), {}, "ListSearcher suggests lr, which is not in the space"),
+        (Repeater(OptunaSearch(), 2), {}, "Repeater would repeat trials"),
+        (ListSearcher([{"lr": 0.1}]), {}, "suggests lr, which is not in the space"),
     ],
 )
 def test_a_searcher_that_does_not_fit_is_refused(searcher: object, space: Any, message: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=message):
-        Search(make_trial_configs(tmp_path, search=searcher, space={RATE: tune.uniform(0.1, 1), **space}))
+        preview_trials(make_trial_configs(tmp_path, search=searcher, space={RATE: tune.uniform(0.1, 1), **space}))

@@ -43,7 +43,7 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     else:
         device = torch.device("cpu")
         keep_freed_memory()
-    host_share = job.resources.compute_host_share(read_node_resources()) if job.is_trial else 1.0
+    host_share = job.resources.compute_host_share(read_node_resources()) if job.resources.shares_nodes else 1.0
     torch.set_num_threads(job.resources.threads or os.cpu_count() or 1)
     with (
         record_failure(job.run),

@@ -78,11 +78,11 @@ def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path:
             time.sleep(0.02)
         time.sleep(0.5)
         seen.append(len(_steps(tmp_path / "held")))
-        pause_at_step(tmp_path / "held", None)
+        pause_at_step(tmp_path / "held", 9)
 
     other = threading.Thread(target=let_on)
     other.start()
-    held = run_in_process(make_config(tiny_model_dir, tmp_path / "held", *settings), ROWS)
+    held = run_in_process(make_config(tiny_model_dir, tmp_path / "held", *settings), ROWS, is_trial=True)
     other.join()
     assert seen == [2]
     assert _losses(held) == _losses(free)
@@ -297,14 +297,15 @@ def test_patience_needs_evaluations() -> None:
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "data.eval": "e.json"})
 
 
-@pytest.mark.parametrize(("pause_step", "last_step"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(("interval", "is_report"), [(1, True), (2, False)])
 def test_a_trial_that_is_asked_to_stop_keeps_the_report_of_its_current_step(
-    pause_step: int, last_step: int, tiny_model_dir: Path, tmp_path: Path
+    interval: int, is_report: bool, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
-    pause_at_step(tmp_path, pause_step)
     (tmp_path / STOP_FILE).touch()
-    lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.global_batch_size=1"), ROWS, is_trial=True)
-    assert lines[-1]["step"] == last_step
+    settings = ["training.global_batch_size=1", "checkpoint.metric=train/loss", f"checkpoint.interval_steps={interval}"]
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, *settings), ROWS, is_trial=True)
+    assert lines[-1]["step"] == 1
+    assert (read_meta(tmp_path / "checkpoints/step-00000001").score is not None) == is_report
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,9 @@ from starlette.testclient import TestClient
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
-from raylm.runs.attempts import FORMAT
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
-from raylm.tuning.journal import Journal
+from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.ui.app import create_app
 from raylm.utils.locks import lock_file
 from tests.evaluation.support import store_duplicates
@@ -100,22 +99,16 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
     sweep = folder / "sweeps/rates"
     trials = [write_run(sweep / f"trials/000{number}", [1], last_phase="training") for number in range(2)]
     (sweep / "sweep.yaml").write_text("metric: eval/accuracy\nmode: max\n")
-    journal = Journal(sweep)
-    journal.write("attempt", format=FORMAT, folder="/", metric="eval/accuracy")
-    for number, value in enumerate([0.5, 0.75]):
-        journal.write("trial", number=number, settings={"lora.rank": 8 << number})
-        journal.write("start", number=number)
-        journal.write("report", number=number, step=4, value=value, num_steps=8, tokens=9)
-    journal.write("end", number=0, state="failed", reason=NASTY, is_lost=False)
-    journal.close()
+    write_trial(sweep, Trial(0, {"lora.rank": 8}, "stopped", NASTY, [TrialReport(4, 0.5)]))
+    write_trial(sweep, Trial(1, {"lora.rank": 16}, reports=[TrialReport(4, 0.75)]))
     with lock_file(sweep / ".raylm-sweep"), lock_file(trials[1] / MARKER):
         assert [row[1:] for row in show(client, "sweep", name="sweeps/rates").tables[0]] == [
             ["trial", "state", "eval/accuracy", "at step", "lora.rank", ""],
             ["trial 1", "running", "0.75", "4", "16", ""],
-            ["trial 0", "failed", "0.5", "4", "8", NASTY],
+            ["trial 0", "stopped", "0.5", "4", "8", NASTY],
         ]
         listed = show(client, "runs").rows()
-    assert listed["sweeps/rates"] == ["running 1 running, 1 failed", "eval/accuracy 0.75"]
+    assert listed["sweeps/rates"] == ["running 1 running, 1 stopped", "eval/accuracy 0.75"]
     assert "" not in listed  # the trials are not among the runs
 
 

@@ -1,0 +1,50 @@
+"""A sweep on a cluster that loses a trial's node."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.attempts import read_attempts
+from raylm.runs.metrics import read_metrics
+from raylm.tuning.trials import read_trials
+from tests.cluster.conftest import Hosts
+from tests.cluster.support import NO_DASHBOARD, share_inputs
+from tests.waiting import wait_until
+
+
+@pytest.mark.slow
+def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
+    """A trial holds all CPUs of h2 or h3. The second one has its own batch size, so it runs Ray Data itself."""
+    three = hosts(3)
+    share_inputs(three, tiny_model_dir)
+    rows = [json.dumps({"text": f"question {number} " + "why " * 9}) for number in range(400)]
+    (three.shared / "rows.jsonl").write_text("\n".join(rows))
+    streaming = {"piece_bytes": 4096, "window_bytes": 16384, "cache": False}
+    base = {
+        "model.path": "/mnt/model",
+        "data": {"train": "/mnt/rows.jsonl", "max_seq_len": 64, "packing": False, **streaming},
+        "training": {"num_epochs": 1},
+        "checkpoint.interval_steps": 50,
+        "cluster.cpus_per_worker": 2,
+    }
+    sweep = {"base": base, "space": {"training.global_batch_size": {"choice": [1, 8]}}, "search": "grid"}
+    (three.shared / "sweep.yaml").write_text(json.dumps(sweep))
+    three.start_ray(1, 2, 2, options=NO_DASHBOARD)
+    code, output = three.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/tmp/sweep")
+    assert code == 2, output
+    assert "/tmp/sweep is not the same folder on h2 and h3" in output
+
+    driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/mnt/sweep", "max_concurrent_trials=1")
+    folder = three.shared / "sweep"
+    run = folder / "trials/0000"
+    wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 50, "it has reported", timeout_s=600)
+    assert driver.poll() is None, driver.communicate()[0]
+    three.power_off(json.loads((run / "ranks/00000.json").read_text())["host"])
+    output, _ = driver.communicate(timeout=600)
+    assert [trial.state for trial in read_trials(folder).values()] == ["finished", "finished"], output
+    assert "trial 0 was lost and resumes from its checkpoint" in output
+    assert read_attempts(run)[1].first_step >= 50
+    assert [line["step"] for line in read_metrics(run)] == list(range(1, 401))
+    assert (folder / "best/export/model.safetensors").is_file()

@@ -1,0 +1,64 @@
+"""Helpers for sweep tests: a tiny real sweep, and searches whose trials only compute a number."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from raylm.config.load import load_config
+from raylm.config.shared import ClusterConfig
+from raylm.config.sweep import SweepConfig, qualify_overrides
+from raylm.runs.metrics import read_metrics
+from raylm.tuning.ray_tune import ResumingSearcher
+from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.space import Settings
+from raylm.tuning.trial_configs import TrialConfigs
+from raylm.tuning.trials import Trial, TrialReport, write_trial
+
+RATE = "optimizer.learning_rate"
+SWEEP = {
+    "base": {"model": {"path": "m"}, "data": {"train": "d"}, "checkpoint": {"interval_steps": 1}},
+    "space": {RATE: {"loguniform": [1e-5, 1e-1]}},
+    "budget": {"trials": 30},
+}
+
+
+def make_trial_configs(folder: Path, **overrides: object) -> TrialConfigs:
+    """Returns a sweep that minimizes train/loss, without a model or data."""
+    return TrialConfigs(load_config(SweepConfig, SWEEP, overrides), folder)
+
+
+def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None) -> TrialConfigs:
+    """Loads the `sweep` fixture, with overrides as `raylm.sweep` takes them."""
+    config = load_config(SweepConfig, sweep, qualify_overrides(overrides or {}))
+    return TrialConfigs(config, Path(config.dir))
+
+
+def make_recorder(configs: TrialConfigs, scored_rows: str = "", *, retry_failed: bool = False) -> TrialRecorder:
+    return TrialRecorder(configs, ClusterConfig(), scored_rows, retry_failed=retry_failed)
+
+
+def make_reports(values: Sequence[float]) -> list[TrialReport]:
+    """Returns a report for each step of a four-step trial with 8 tokens per step."""
+    return [TrialReport(step, value, 25 * step, 8 * step) for step, value in enumerate(values, start=1)]
+
+
+def run_search(
+    folder: Path, count: int, objective: Callable[[Settings], float | None] = lambda _: 1.0, **overrides: object
+) -> list[Trial]:
+    """Runs or resumes a search up to `count` trials. objective: a trial's best loss, or None if it fails."""
+    recorder = make_recorder(make_trial_configs(folder, budget={"trials": count}, **overrides))
+    searcher = ResumingSearcher(recorder)
+    while isinstance(settings := searcher.suggest(str(number := len(searcher.numbers))), dict):
+        trial = recorder.trials[number]
+        loss = objective(settings)
+        trial.state = "failed" if loss is None else "finished"
+        trial.reports = make_reports([0.0] if loss is None else [loss, loss + number])
+        write_trial(folder, trial)
+        searcher.on_trial_complete(str(number), trial.last.to_result("train/loss"), error=loss is None)
+    return list(recorder.trials.values())
+
+
+def read_losses(run_dir: Path) -> list[tuple[int, str, float]]:
+    """Returns every training and evaluation loss of a run."""
+    names = ("train/loss", "eval/loss")
+    return [(line["step"], name, line[name]) for line in read_metrics(run_dir) for name in names if name in line]

@@ -1,0 +1,67 @@
+"""All trials are scored on the same rows and tokens."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.errors import ConfigError
+from raylm.tuning.datasets import SweepData
+from raylm.tuning.run import outline_sweep
+from tests.conftest import PAIRS, WriteDataset
+from tests.tuning.support import load_sweep
+
+HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}
+NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "overrides", "is_comparable"),
+    [
+        ("data.max_seq_len", [64, 256], {}, True),
+        ("data.max_seq_len", [64, 256], {"data.eval": "long.json"}, False),
+        ("data.max_seq_len", [64, 256], {"data.train": "long.json"}, True),
+        ("data.max_seq_len", [64, 256], {"data.train": "long.json", **NO_EVALUATION}, False),
+        ("data.loss_on", ["assistant", "all"], {}, False),
+        ("data.loss_on", ["assistant", "all"], {"metric": "eval/piqa/accuracy"}, True),
+        ("data.system", ["a", "b"], {}, False),
+        ("evaluation.limit", [1, 2], {"metric": "eval/piqa/accuracy"}, False),
+        ("data.packing", [True, False], {}, True),
+        ("data.train_ratio", [0.5, 1], HELD_OUT, True),
+        ("data.sample", [0.3, 0.9], HELD_OUT, False),
+        ("run.seed", [0, 1], HELD_OUT, True),
+    ],
+)
+def test_a_space_is_refused_if_it_changes_the_scored_rows(
+    key: str,
+    values: list[object],
+    overrides: dict[str, object],
+    is_comparable: bool,
+    sweep: dict[str, Any],
+    write_dataset: WriteDataset,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_dataset([*PAIRS[:9], ("why", "yes " * 40)], "long.json")
+    questions = [f'{{"goal": "{goal}", "sol1": "a", "sol2": "b", "label": 0}}\n' for goal in ("Sit.", "Run.")]
+    Path("piqa.jsonl").write_text("".join(questions))
+    if "metric" in overrides:
+        sweep["base"] |= {"evaluation.tasks": ["piqa"], "evaluation.task_data": "."}
+    config = load_sweep(sweep | {"space": {key: {"choice": values}}}, overrides).config
+    if is_comparable:
+        assert outline_sweep(config).trials == 2
+    else:
+        with pytest.raises(ConfigError, match=f"different rows or tokens for {key}=.* and for {key}="):
+            outline_sweep(config)
+
+
+def test_a_trial_gets_the_held_out_rows_and_fails_if_its_own_differ(sweep: dict[str, Any], tmp_path: Path) -> None:
+    configs = load_sweep(sweep, HELD_OUT)
+    samples = configs.check()
+    data = SweepData(samples, tmp_path)
+    data.load(*samples[1], tmp_path / "trial", tmp_path)
+    assert (tmp_path / "trial/held-out.jsonl").read_text()
+    unchecked = {"data.eval_ratio": 0.6}
+    with pytest.raises(ConfigError, match="different rows or tokens"):
+        data.load(unchecked, configs.check_trial(configs.build(0, unchecked), unchecked), tmp_path / "trial", tmp_path)

@@ -1,0 +1,43 @@
+"""A sweep's state in its trials' folders, and the budget that's computed from it."""
+
+from pathlib import Path
+
+import pytest
+
+from raylm.errors import DataError, RunDirError
+from raylm.tuning.trials import Trial, rank_trials, read_trials, write_trial
+from tests.tuning.support import RATE, make_recorder, make_reports, make_trial_configs
+
+
+@pytest.mark.parametrize(("mode", "order"), [("min", [2, 3, 0, 1]), ("max", [3, 2, 0, 1])])
+def test_trials_are_ranked_by_their_best_report_unless_they_failed(mode: str, order: list[int]) -> None:
+    trials = [
+        Trial(0, {}, "failed", reports=make_reports([0.0, 9.0])),
+        Trial(1, {}),
+        Trial(2, {}, "stopped", reports=make_reports([0.2, 0.8])),
+        Trial(3, {}, "finished", reports=make_reports([0.9, 0.4])),
+    ]
+    assert [trial.number for trial in rank_trials(trials, mode)] == order
+
+
+def test_a_trial_is_read_back_exactly_and_damage_is_reported(tmp_path: Path) -> None:
+    trial = Trial(3, {RATE: 0.1 + 0.2, "lora.target_modules": ["q_proj"]}, reports=make_reports([1 / 3]))
+    write_trial(tmp_path, trial)
+    assert read_trials(tmp_path) == {3: trial}
+    (tmp_path / "trials/0003/trial.json").write_text("{")
+    with pytest.raises(RunDirError, match=r"0003/trial\.json: is damaged"):
+        read_trials(tmp_path)
+
+
+@pytest.mark.parametrize(("limit", "used", "enough"), [("trials", 1, 2), ("tokens", 16, 17), ("time_s", 900, 1800)])
+def test_earlier_attempts_count_toward_the_budget(limit: str, used: int, enough: int, tmp_path: Path) -> None:
+    write_trial(tmp_path, Trial(0, {}, "finished", reports=make_reports([2, 1]), sweep_s=900))
+    assert not make_recorder(make_trial_configs(tmp_path, budget={limit: used})).may_add(1)
+    assert make_recorder(make_trial_configs(tmp_path, budget={limit: enough})).may_add(1)
+
+
+def test_a_sweep_is_not_resumed_on_other_evaluation_rows(tmp_path: Path) -> None:
+    write_trial(tmp_path, Trial(0, {}, reports=make_reports([1]), scored_rows="a"))
+    make_recorder(make_trial_configs(tmp_path), "a")
+    with pytest.raises(DataError, match="has changed since the earlier trials"):
+        make_recorder(make_trial_configs(tmp_path), "b")
