@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import measure
+from benchmarks import measure, optimizer_table
 from benchmarks.headlines import HEADLINES, Headline
 from benchmarks.rounds import Program, start_sides, take_turns
 
@@ -36,7 +36,8 @@ def test_the_page_is_written_from_the_stored_results() -> None:
 
 
 def test_every_script_is_measured() -> None:
-    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("*.py")} - {"measure", "headlines", "rounds"}
+    tools = {"measure", "headlines", "rounds", "optimizer_table"}
+    scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("*.py")} - tools
     assert scripts == set(measure.RUNS)
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
 
@@ -129,3 +130,34 @@ def test_a_side_that_fails_ends_the_comparison_with_its_log(num_steps: str) -> N
     program = Program(["-c", SIDE, num_steps, "no memory"])
     with pytest.raises(SystemExit, match="one failed:\nno memory"), start_sides({"one": program}) as sides:
         sides["one"].take_steps(1)
+
+
+def test_the_optimizer_table_compares_finished_trials_with_the_same_seed(tmp_path: Path) -> None:
+    losses = {
+        "lmflow,adamw,1e-05,0": 3.0,
+        "lmflow,adamw,1e-05,1": 1.0,
+        "lmflow,sgd,1e-05,": 2.5,
+        "suggested,adamw,0.0001,": 2.0,
+        "suggested,sgd,0.1,": 9.0,
+    }
+    results = "trial,state,metrics.group,optimizer.name,optimizer.learning_rate,run.seed\n"
+    for number, (settings, loss) in enumerate(losses.items()):
+        results += f"{number},finished,{settings}\n"
+        lines = [{"step": 1, "train/loss": 5.0}, {"step": 2, "train/loss": loss}, {"step": 2, "eval/loss": loss}]
+        run_dir = tmp_path / f"trials/{number:04}"
+        run_dir.mkdir(parents=True)
+        (run_dir / "metrics.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+    (tmp_path / "results.csv").write_text(results)
+
+    trials = optimizer_table.read_trials(tmp_path)
+    table = optimizer_table.build_table(trials)
+    printed = list(optimizer_table.format_results(table, trials))
+    assert "| adamw | 2.4469 | 4.0000 | 3.0000 | 2.0000 | 0.0001 |" in printed
+    assert "| sgd | 3.3734 | 3.7500 | 2.5000 | 2.5000 | 1e-05 |" in printed
+    assert "rank correlation with LMFlow, our training loss at 1e-5: -1.00" in printed
+    assert "AdamW's seeds, held-out loss at 1e-5: 3.0000, 1.0000 (spread 2.0000)" in printed
+    assert "".join(optimizer_table.draw_chart(table)).count("<circle") == 8
+
+    (tmp_path / "results.csv").write_text(results.replace("3,finished", "3,failed"))
+    with pytest.raises(SystemExit, match="Trial 3 hasn't finished"):
+        optimizer_table.read_trials(tmp_path)

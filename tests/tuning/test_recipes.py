@@ -14,7 +14,7 @@ from tests.tiny import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
-TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 46}
+TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 71}
 
 
 DATA = {"dpo": "brief", "grpo": "words"}
