@@ -202,7 +202,7 @@ def build_callbacks(
     if measures:
         yield Evaluation(*measures)
     can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile
-    if data.evaluation and run.strategy.rank == 0 and can_generate:
+    if data.evaluation and run.strategy.rank == 0 and can_generate and not run.job.is_trial:
         from raylm.training.callbacks.completions import SampleCompletions
 
         yield SampleCompletions(partial(data.read_evaluation, run))
