@@ -8,7 +8,7 @@ base:
     train: hf://tatsu-lab/alpaca
     template: disable  # GPT-2 has no chat template: questions and answers are concatenated
     max_seq_len: 512
-    sample: 0.1  # a random tenth of the rows, chosen by run.seed
+    sample: 0.1  # a random tenth of the rows, chosen by data.split_seed
   training:
     method: full
     num_epochs: 1

@@ -198,7 +198,7 @@ OPTIMIZERS = {
         "pytorch_optimizer:LARS",
         "arXiv:1708.03888, Algorithm 1",
         {"momentum": 0.9, "trust_coefficient": 1e-3},
-        learning_rates=(0.01, 10.0),
+        learning_rates=(1e-3, 0.1),
         decay="L2",
         state="1",
         from_full_weight="norms of weight and gradient",

@@ -43,12 +43,14 @@ def test_every_recipe_passes_the_dry_run(
     assert not (tmp_path / "sweep").exists()
 
 
-def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
-    tiny: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", ["optimizers.yaml", "optimizers_cpu.yaml"])
+def test_the_optimizer_recipes_cover_all_optimizers_with_their_suggested_ranges(
+    name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
-    config = load_config(SweepConfig, ROOT / "tune" / "optimizers.yaml")
+    config = load_config(SweepConfig, ROOT / "tune" / name)
     points = TrialConfigs(inline_base(config), Path("sweep")).build_grid()
+    points = [point for point in points if point.get("metrics.group") != "lmflow"]
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates
