@@ -59,7 +59,7 @@ RUNS = {
     "resume": "--steps 1",
     "cluster": "",
     "data_pipeline": "",
-    "sweep_overhead": "--trials 6 --bare 1 --peer 2 --only overhead",
+    "sweep_overhead": "--rounds 3",
     "quantized_loss": "DATA/gsm8k_train_alpaca_format.json --rows 100 --rounded int4",
     "serve_scale": "--quick",
     "speculation": "--quick --concurrencies 1 16",

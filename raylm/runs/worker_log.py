@@ -35,11 +35,7 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
     for log in loggers:
         log.addHandler(handler)
     if not is_driver:
-        logging.getLogger("raylm").setLevel(logging.INFO)
-        # If the user has connected to Ray, it forwards the console of workers, and each message would appear twice.
-        for console in logging.root.handlers:
-            if isinstance(console, logging.StreamHandler):
-                console.addFilter(_is_of_other_package)
+        set_up_worker_logging()
     try:
         with warnings.catch_warnings():  # restores `showwarning`
             warnings.showwarning = _log_warning
@@ -47,6 +43,15 @@ def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None
     finally:
         for log in loggers:
             log.removeHandler(handler)
+
+
+def set_up_worker_logging() -> None:
+    """Turns on raylm's INFO messages in one of Ray's processes, but keeps them off its console. If the user has
+    connected to Ray, it forwards that console, and each message would appear twice."""
+    logging.getLogger("raylm").setLevel(logging.INFO)
+    for console in logging.root.handlers:
+        if isinstance(console, logging.StreamHandler):
+            console.addFilter(_is_of_other_package)
 
 
 def log_actor_to_events(run_dir: Path, actor: str) -> None:

@@ -89,7 +89,7 @@ class PreparedData:
         other = self.resolve_auto(config)
         if (own.data.packing, own.packed_length) != (other.data.packing, other.packed_length):
             return None
-        if self.streamed_order and _compute_order_key(own) != _compute_order_key(other):
+        if self.streamed_order and compute_order_key(own) != compute_order_key(other):
             return None
         return replace(self, config=config)
 
@@ -233,7 +233,8 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
     return replace(data, report=report, streamed_order=order, digests=tuple(digests))
 
 
-def _compute_order_key(config: TrainConfig) -> str:
+def compute_order_key(config: TrainConfig) -> str:
+    """Returns a key that's equal for runs that put the same rows into the same steps."""
     training = config.training
     return compute_key(get_packing_options(config), training.global_batch_size, training.num_epochs, training.max_steps)
 

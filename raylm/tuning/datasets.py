@@ -7,7 +7,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
-from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.datasets import PreparedData, compute_order_key, prepare_data
 from raylm.training.resolve import ResolvedRun
 from raylm.training.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
@@ -15,6 +15,7 @@ from raylm.tuning.trial_configs import Samples
 
 _MAX_DATASETS = 16
 """Datasets that stay in memory. Trials read any others from the cache."""
+_SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
 
 class SweepData:
@@ -28,10 +29,9 @@ class SweepData:
         self.scored_rows = ""
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
-            if key in self._datasets:
-                continue
             (scratch / key).mkdir(exist_ok=True)
-            data = self._prepare(settings, resolved, scratch / key, scratch)
+            data = self._datasets.get(key) or prepare_data(resolved, scratch / key, scratch)
+            self._check_rows(settings, resolved.config, data)
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data
 
@@ -40,28 +40,30 @@ class SweepData:
         key = compute_data_key(resolved.config)
         if key in self._datasets and (data := self._datasets[key].reuse_for(resolved.config)):
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
-            return data
-        return self._prepare(settings, resolved, folder, scratch)
+        else:
+            data = prepare_data(resolved, folder, scratch)
+        self._check_rows(settings, resolved.config, data)
+        return data
 
-    def _prepare(self, settings: Settings, resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
-        data = prepare_data(resolved, folder, scratch)
-        metric = resolved.config.checkpoint.metric
-        digest = data.table.compute_digest() if metric == "train/loss" else digest_scored_rows(resolved.config, data)
+    def _check_rows(self, settings: Settings, config: TrainConfig, data: PreparedData) -> None:
+        metric = config.checkpoint.metric
+        digest = digest_scored_rows(config, data)
+        if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
+            digest = compute_key(data.table.compute_digest(), compute_order_key(data.resolve_auto(config)))
         self.scored_rows = self.scored_rows or digest
         if digest != self.scored_rows:
             raise ConfigError(
                 "space",
                 f"{metric} would be measured on different rows or tokens for {format_settings(self._first_settings)} "
                 f"and for {format_settings(settings)}, so these trials can't be ranked.",
-                "Give all trials one data.eval whose rows fit the shortest data.max_seq_len. To compare tokenizers, "
+                "Rank them on one data.eval whose rows fit the shortest data.max_seq_len. To compare tokenizers, "
                 "templates or data.loss_on, rank by a task score: set evaluation.tasks and metric=eval/TASK/accuracy.",
             )
-        return data
 
 
 def compute_data_key(config: TrainConfig) -> str:
-    """Returns a key that's equal for trials with the same tokenized rows, evaluation batches and tasks."""
-    settings = config.model_dump(mode="json", include={"data", "evaluation"}, exclude={"data": {"shuffle", "cache"}})
+    """Returns a key that's equal for trials with the same tokenized rows and evaluation batches."""
+    settings = config.model_dump(mode="json", include={"data"}, exclude={"data": {"shuffle", "cache"}})
     if config.rollout:  # these decide which prompts can be used
         settings |= config.rollout.model_dump(mode="json", include={"max_tokens", "rewards", "environment", "agent"})
     model = config.model

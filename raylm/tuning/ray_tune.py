@@ -12,12 +12,13 @@ from contextlib import suppress
 from functools import partial
 
 from ray import tune
+from ray.tune.schedulers import TrialScheduler
 from ray.tune.search import Searcher
 
 from raylm.errors import RaylmError
 from raylm.training.job import Resources
 from raylm.tuning.datasets import SweepData
-from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.recorder import TrialRecorder, is_repeated
 from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.results import TUNE_FOLDER
 from raylm.tuning.search import build_searcher, read_suggestion
@@ -27,6 +28,7 @@ from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
 from raylm.tuning.tune_objects import build_scheduler
 from raylm.utils.cluster import HEAD, set_default_variables
+from raylm.utils.ray_internals import watch_trial_errors
 
 _TUNE_ENVIRONMENT = {
     "RAY_AIR_NEW_OUTPUT": "0",  # or it prints despite verbose=0
@@ -42,6 +44,9 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
     configs = recorder.configs
     searcher = ResumingSearcher(recorder)
     numbers = searcher.numbers
+    scheduler = build_scheduler(configs)
+    _skip_repeated_reports(scheduler)
+    watch_trial_errors(scheduler, recorder.note_error)
     experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
     logging.getLogger("ray.tune.tune").setLevel(logging.CRITICAL)  # it would list the failed trials once more
@@ -51,7 +56,7 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
             tune.with_resources(trainable, partial(request_resources, configs, resources)),
             tune_config=tune.TuneConfig(
                 search_alg=searcher,
-                scheduler=build_scheduler(configs),
+                scheduler=scheduler,
                 num_samples=-1,
                 max_concurrent_trials=concurrency,
                 reuse_actors=True,
@@ -75,6 +80,14 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
             raise error.__context__ or error from None  # Tune turns a callback's error into text
 
 
+def _skip_repeated_reports(scheduler: TrialScheduler) -> None:
+    """ASHA would file a repeated report under a lower rung, and could stop the best trial."""
+    decide = scheduler.on_trial_result
+    vars(scheduler)["on_trial_result"] = lambda controller, trial, result: (
+        scheduler.CONTINUE if is_repeated(trial, result) else decide(controller, trial, result)
+    )
+
+
 def request_resources(configs: TrialConfigs, resources: Resources, settings: Settings) -> tune.PlacementGroupFactory:
     """Returns what a trial's actor holds: its worker's resources, or nothing if it only starts Ray Train's workers."""
     with suppress(RaylmError):  # the trial reports it
@@ -96,7 +109,7 @@ class ResumingSearcher(Searcher):
     def __init__(self, recorder: TrialRecorder) -> None:
         super().__init__(metric=recorder.configs.metric, mode=recorder.configs.config.mode)
         self._recorder = recorder
-        self._searcher = build_searcher(recorder.configs, recorder.trials.values())
+        self._searcher = build_searcher(recorder.configs, recorder.trials)
         self._suggested: set[str] = set()
         self.numbers: dict[str, int] = {}
         """Each trial's number, by Tune's id."""

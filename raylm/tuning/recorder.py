@@ -12,7 +12,7 @@ from ray.tune.logger import JsonLoggerCallback
 from raylm.config.load import load_config
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, DataError
+from raylm.errors import ClusterError, DataError, last_line
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.progress import RunProgress
 from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
@@ -51,6 +51,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._started = self._last_active - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
+        self._reasons: dict[TuneTrial, str] = {}
         if any(trial.reports and trial.scored_rows != scored_rows for trial in self.trials.values()):
             problem = "has changed since the earlier trials, so their scores can't be compared with new ones."
             raise DataError(f"the data behind {configs.metric}", problem, "Restore it, or start a new sweep.")
@@ -68,6 +69,8 @@ class TrialRecorder(JsonLoggerCallback):
     def may_add(self, number: int) -> bool:
         """Returns whether the budget allows a new trial with this number."""
         has_room = number < self._num_trials if self._num_trials else self._num_failures < _MAX_FAILURES
+        if not has_room and not self._num_trials:
+            logger.warning("%d trials in a row have failed, so the sweep starts no more", _MAX_FAILURES)
         return has_room and not self._is_over()
 
     def interrupt(self) -> None:
@@ -94,8 +97,6 @@ class TrialRecorder(JsonLoggerCallback):
         """Runs before the first step of a trial's actor."""
         self.log_trial_start(trial)
         stored = self.trials[int(str(trial))]
-        if stored.state == "failed":
-            trial.max_failures = 0
         run_dir = self.configs.trial_dir(stored.number)
         for name in (STOP_FILE, PAUSE_FILE):
             (run_dir / name).unlink(missing_ok=True)
@@ -114,7 +115,7 @@ class TrialRecorder(JsonLoggerCallback):
             if result["done"] and has_report and not stored.has_ended:
                 stored.state = "stopped"
             self._save(stored)
-        if has_report and result["step"] > trial.metric_analysis.get("step", {}).get("max", 0):  # not after a restart
+        if has_report and not is_repeated(trial, result):
             super().log_trial_result(iteration, trial, result)
 
     def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
@@ -128,29 +129,32 @@ class TrialRecorder(JsonLoggerCallback):
             trial.update_last_result(result)
         self._end(trial, stored)
 
+    def note_error(self, trial: TuneTrial, error: Exception) -> None:
+        """Remembers an error's reason, and keeps Tune from restarting the trial if that can't help."""
+        run = RunDir(self.configs.trial_dir(int(str(trial))))
+        free_placement_group(run)
+        if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
+            trial.max_failures = 0
+            self._reasons[trial] = str(cause)
+        else:
+            self._reasons[trial] = run.stuck.read_text() if run.stuck.is_file() else describe_loss(cause)
+
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Tune restarts a trial after any error. If a restart can't help, the new actor only repeats the error."""
-        self._record_error(trial, is_final=False)
+        """Logs that Tune restarts a trial."""
+        logger.warning("trial %d was lost and resumes from its checkpoint: %s", int(str(trial)), self._explain(trial))
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Ends a failed trial, and keeps it from winning `get_best_result` with an earlier report."""
-        self._record_error(trial, is_final=True)
-        trial.metric_analysis.clear()
-        self._end(trial, self.trials[int(str(trial))])
-
-    def _record_error(self, trial: TuneTrial, *, is_final: bool) -> None:
         stored = self.trials[int(str(trial))]
-        if stored.has_ended:
-            return
-        run = RunDir(self.configs.trial_dir(stored.number))
-        free_placement_group(run)
-        error = Path(trial.error_file).read_text().rpartition("Failure # ")[2].partition("\n")[2]
-        _, is_lasting, message = error.rpartition(f"{TrialFailedError.__name__}: ")
-        reason = " ".join(message.split()) if is_lasting else describe_loss(RuntimeError(error))
-        if is_lasting or is_final:
-            self._save(Trial(stored.number, stored.settings, "failed", reason, stored.reports))
-        else:
-            logger.warning("trial %d was lost and resumes from its checkpoint: %s", stored.number, reason)
+        if not stored.has_ended:
+            stored.state = "failed"
+            stored.reason = self._explain(trial)
+            self._save(stored)
+        trial.metric_analysis.clear()
+        self._end(trial, stored)
+
+    def _explain(self, trial: TuneTrial) -> str:
+        return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())  # its actor didn't start
 
     def format_progress(self) -> list[str]:
         """Returns the sweep's progress, and a line for each running trial."""
@@ -206,6 +210,11 @@ class TrialRecorder(JsonLoggerCallback):
         # A trial that was just stopped still needs its checkpoint to end its run.
         idle = [one for one in self.trials.values() if not is_locked(self.configs.trial_dir(one.number) / MARKER)]
         prune_trials(self.configs, idle)
+
+
+def is_repeated(trial: TuneTrial, result: dict[str, Any]) -> bool:
+    """Returns whether Tune already had this report before the trial's actor was lost."""
+    return bool(result["step"] <= trial.metric_analysis.get("step", {}).get("max", 0))
 
 
 class _Switch(tune.Stopper):

@@ -1,5 +1,6 @@
 """Runs a sweep from its configuration to its best model: the driver's side of `raylm.sweep`."""
 
+import logging
 import os
 import tempfile
 import time
@@ -28,6 +29,8 @@ from raylm.utils.locks import lock_file, work_folder
 from raylm.utils.placement import list_nodes
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.utils.urls import hide_secrets, to_local_path
+
+logger = logging.getLogger(__name__)
 
 SWEEP_FILE = "sweep.yaml"
 MARKER = ".raylm-sweep"
@@ -197,8 +200,6 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
 
     started = time.monotonic()
     config = configs.config
-    tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
-    write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
     runs = [resolved.config for _, resolved in samples]
     cluster = runs[0].cluster
     num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if is_local(cluster.address) else 1
@@ -208,8 +209,15 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
             check_trial_nodes(runs, resources, scratch)
             data = SweepData(samples, scratch)
             recorder = TrialRecorder(configs, cluster, data.scored_rows, retry_failed=retry_failed)
+        tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
+        write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
+        logger.info("%s: ranking trials by %s, running %d at a time", configs.sweep_dir, configs.metric, concurrency)
         warn_if_stop_is_short()
-        with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
-            run_on_tune(recorder, data, resources, concurrency)
+        try:
+            with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
+                run_on_tune(recorder, data, resources, concurrency)
+        except Exception:  # the trials so far still have results
+            finish_sweep(configs, recorder.trials.values(), interrupted=True)
+            raise
         result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)
     return replace(result, seconds=round(time.monotonic() - started, 1))

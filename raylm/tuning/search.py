@@ -3,7 +3,7 @@
 import itertools
 import random
 import zlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 
 import optuna
@@ -27,7 +27,7 @@ from raylm.utils.ray_internals import read_tune_arguments
 _NUM_PREVIEWED = 8
 
 
-def build_searcher(configs: TrialConfigs, earlier: Collection[Trial] = ()) -> Searcher:
+def build_searcher(configs: TrialConfigs, earlier: Mapping[int, Trial]) -> Searcher:
     """Returns a new searcher. raylm's own begin with the earlier trials' settings. Raises ConfigError."""
     config = configs.config
     optuna.logging.set_verbosity(optuna.logging.ERROR)
@@ -52,7 +52,7 @@ def count_trials(configs: TrialConfigs) -> int | None:
 
 def preview_trials(configs: TrialConfigs) -> list[Settings]:
     """Returns the first trials' settings. Raises ConfigError if the searcher can't be used."""
-    searcher = build_searcher(configs)
+    searcher = build_searcher(configs, {})
     count = 1 if isinstance(configs.config.search, TuneObject) else count_trials(configs)
     suggestions = [searcher.suggest(str(number)) for number in range(_NUM_PREVIEWED)[:count]]
     return [read_suggestion(one, configs.config.space) for one in suggestions if isinstance(one, dict)]
@@ -90,15 +90,16 @@ class _PointSearcher(Searcher):
 class _ConditionalOptunaSearch(OptunaSearch):
     """TPE (Bergstra et al., NeurIPS 2011) on a define-by-run space, which is how Optuna supports conditions."""
 
-    def __init__(self, configs: TrialConfigs, startup_trials: int, earlier: Collection[Trial]) -> None:
+    def __init__(self, configs: TrialConfigs, startup_trials: int, earlier: Mapping[int, Trial]) -> None:
         self._build_point = partial(build_point, configs.config.space, configs.base_settings)
         # Earlier points draw no random numbers, so the same seed would suggest them all over again.
         seed = zlib.crc32(f"{configs.config.seed}:{len(earlier)}".encode())
+        points = {number: self._convert_to_parameters(trial.settings) for number, trial in earlier.items()}
         super().__init__(
             space=lambda trial: {"settings": self._build_point(partial(_choose, trial))},
             metric=configs.metric,
             mode=configs.config.mode,
-            points_to_evaluate=[self._convert_to_parameters(trial.settings) for trial in earlier],
+            points_to_evaluate=[points.get(number, {}) for number in range(max(points, default=-1) + 1)],
             sampler=optuna.samplers.TPESampler(n_startup_trials=startup_trials, constant_liar=True, seed=seed),
         )
 

@@ -16,12 +16,13 @@ from pathlib import Path
 
 from ray.tune import Trainable
 
-from raylm.config.train import TrainConfig
 from raylm.errors import TrainingError
+from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step, read_meta
 from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
 from raylm.runs.metrics import EventsWriter, read_step_metrics
 from raylm.runs.run_dir import RunDir, open_run_dir
+from raylm.runs.worker_log import set_up_worker_logging
 from raylm.training.checks.cluster import check_device
 from raylm.training.feeder import feed_workers
 from raylm.training.job import Resources, WorkerResult
@@ -37,6 +38,7 @@ from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, read_trial
 from raylm.utils.cluster import WORKER_ENVIRONMENT, quiet_ray
+from raylm.utils.imports import forget_imported_files
 from raylm.utils.locks import work_folder
 
 _POLL_S = 0.05
@@ -55,6 +57,7 @@ class SweepTrial(Trainable):
         """Prepares the actor's process."""
         os.environ.update(WORKER_ENVIRONMENT)
         quiet_ray()
+        set_up_worker_logging()
         with suppress(OSError):  # on a node without this folder, the sweep has no relative paths
             os.chdir(configs.working_dir)
         self._configs = configs
@@ -66,7 +69,9 @@ class SweepTrial(Trainable):
     def step(self) -> dict[str, object]:
         """Returns the next report. A new one comes with the updated `trial`, which the driver stores."""
         run_dir = self._configs.trial_dir(int(self.trial_name))
-        self._trial = self._trial or read_trial(run_dir)
+        if self._trial is None:
+            self.cleanup()
+            self._trial = read_trial(run_dir)
         trial = self._trial
         if trial.state == "failed":
             raise TrialFailedError(trial.reason)
@@ -97,8 +102,8 @@ class SweepTrial(Trainable):
         """Does nothing, because the next step resumes the run."""
 
     def reset_config(self, new_config: Settings) -> bool:
-        """Prepares the actor for another trial."""
-        self.cleanup()
+        """Accepts another trial. Its first step cleans up, because Tune can't recover from a loss here."""
+        self._trial = None
         return True
 
     def cleanup(self) -> None:
@@ -107,6 +112,7 @@ class SweepTrial(Trainable):
         if self._running:
             self._running.stop()
             self._running = None
+            forget_imported_files()
             gc.collect()
 
 
@@ -116,7 +122,8 @@ class RunningTrial:
     def __init__(self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources) -> None:
         self._trial = trial
         self._step = trial.last.step
-        config = _resume_or_restart(configs.build(trial.number, trial.settings))
+        resume = "auto" if read_attempts(configs.trial_dir(trial.number)) else None
+        config = configs.build(trial.number, {**trial.settings, "training.resume": resume})
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
@@ -195,9 +202,4 @@ class RunningTrial:
         if not self._training.done():
             (self._job.run.path / STOP_FILE).touch()
             wait([self._training])
-
-
-def _resume_or_restart(config: TrainConfig) -> TrainConfig:
-    if list_checkpoint_folders(RunDir(Path(config.run.dir)).checkpoints):
-        return config.model_copy(update={"training": config.training.model_copy(update={"resume": "auto"})})
-    return config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})})
+            (self._job.run.path / STOP_FILE).unlink(missing_ok=True)

@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 MANAGED_SETTINGS = ("run.dir", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
 """Settings that the sweep sets for each trial."""
+_DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
+"""The settings that define each kind of metric."""
 NUM_SAMPLES = 256
 """Number of random points that are checked before the first trial, unless the search is a grid."""
 Samples = list[tuple[Settings, ResolvedRun]]
@@ -209,6 +211,8 @@ class TrialConfigs:
         for key in self.config.space:
             if not any(key in point for point in points):
                 logger.warning("space.%s is not used, because its `when` conditions are not met", key)
+            if key.startswith(_DEFINED_BY.get(self.metric.rpartition("/")[2], ())):
+                logger.warning("space.%s can change what %s measures. Rank trials by an accuracy", key, self.metric)
         if not any(points):
             raise ConfigError(
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
@@ -282,10 +286,11 @@ def _name_trial_in_errors(settings: Mapping[str, Any]) -> Iterator[None]:
 
 
 def _cover_values(points: Sequence[Settings]) -> Iterator[int]:
-    """Yields the indices of points that together contain each value of each setting."""
+    """Yields the indices of points that together contain each value of each setting, and each way to tokenize."""
     seen: set[tuple[str, str]] = set()
     for index, settings in enumerate(points):
-        new = {(key, repr(value)) for key, value in settings.items()} - seen
+        data = {key: value for key, value in settings.items() if key.startswith(("data.", "model.path"))}
+        new = {(key, repr(value)) for key, value in (*settings.items(), ("data", data))} - seen
         if new or not index:
             seen |= new
             yield index

@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from raylm.errors import RunDirError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
-from raylm.runs.run_dir import MARKER
+from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.tuning.space import Settings
 from raylm.utils.files import write_atomically
 
@@ -109,8 +109,10 @@ def read_trial(folder: Path) -> Trial:
     """Reads a run directory's trial.json. Raises RunDirError if it's damaged or has another format."""
     try:
         trial = _TRIAL.validate_json((folder / TRIAL_FILE).read_bytes())
-    except ValidationError:
-        raise RunDirError(str(folder / TRIAL_FILE), "is damaged.", "Delete its folder to repeat the trial.") from None
+    except (ValidationError, FileNotFoundError):
+        raise RunDirError(
+            str(folder / TRIAL_FILE), "is damaged or missing.", "Delete its folder to repeat the trial."
+        ) from None
     if trial.format != FORMAT:
         raise RunDirError(str(folder), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     return trial
@@ -118,7 +120,7 @@ def read_trial(folder: Path) -> Trial:
 
 def read_trials(sweep_dir: Path) -> dict[int, Trial]:
     """Returns a sweep's trials by number. Raises RunDirError."""
-    folders = [file.parent for file in sorted(sweep_dir.glob(f"trials/*/{TRIAL_FILE}"))]
+    folders = sorted({file.parent for name in (TRIAL_FILE, CONFIG_FILE) for file in sweep_dir.glob(f"trials/*/{name}")})
     return {int(folder.name): read_trial(folder) for folder in folders if folder.name.isdecimal()}
 
 

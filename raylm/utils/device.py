@@ -5,7 +5,6 @@ import functools
 import os
 import time
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
 
 import torch
 
@@ -65,7 +64,6 @@ def check_fp16(*, on_gpu: bool) -> None:
 
 
 @functools.cache
-@cache
 @torch.no_grad()
 def measure_peak_flops(precision: str, device: torch.device) -> float:
     """Measures the floating-point operations per second of a square matrix product, the peak for MFU.

@@ -178,6 +178,11 @@ def describe_error(error: BaseException) -> str:
     return f"raised {type(error).__name__}: {text:.300} ({frame.filename}, line {frame.lineno})"
 
 
+def forget_imported_files() -> None:
+    """Makes the next run in this process import the user's files again, so that their global variables start afresh."""
+    _import_file.cache_clear()
+
+
 @cache
 def _import_file(path: str, changed_ns: int) -> ModuleType:
     """Imports a file so that it can import the files next to it, and its objects can be pickled. changed_ns: time of

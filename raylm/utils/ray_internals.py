@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from ray.air.execution._internal.tracked_actor_task import TrackedActorTask
     from ray.data import Dataset
     from ray.serve import Deployment
     from ray.serve._private.client import ServeControllerClient
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from ray.train.v2._internal.execution.callback import ControllerCallback
     from ray.train.v2._internal.execution.controller.state import TrainControllerState
     from ray.train.v2._internal.execution.worker_group import WorkerGroup
+    from ray.tune.execution.tune_controller import TuneController
+    from ray.tune.experiment import Trial
+    from ray.tune.schedulers import TrialScheduler
 
 _STARTING_STATES = ("InitializingState", "SchedulingState", "ReschedulingState", "RestartingState")
 """States of Ray Train's controller in which it waits for workers."""
@@ -291,6 +295,39 @@ def is_preempted() -> bool:
 
 
 # Ray Tune
+
+
+def is_node_draining() -> bool:
+    """Returns whether this node will be preempted. Only Ray Train's workers have a public way to find out."""
+    import ray
+
+    return ray.get_runtime_context().get_node_id() in ray._private.state.state.get_draining_nodes()
+
+
+def watch_trial_errors(scheduler: "TrialScheduler", on_error: "Callable[[Trial, Exception], None]") -> None:
+    """Calls `on_error` before Tune decides whether to restart a trial, which it would do after any kind of error.
+
+    Also keeps the experiment alive when Ray's memory monitor kills an actor, whose error Tune doesn't expect. The
+    scheduler is the only object to which Tune passes its controller.
+    """
+    from ray.exceptions import RayActorError, RayTaskError
+
+    add_trial = scheduler.on_trial_add
+
+    def fail_task(controller: "TuneController", tracked_actor_task: "TrackedActorTask", exception: Exception) -> None:
+        if trial := controller._actor_to_trial.get(tracked_actor_task._tracked_actor):
+            on_error(trial, exception)
+        if not isinstance(exception, RayActorError | RayTaskError):
+            exception = RayActorError(error_msg=str(exception))
+        manager = controller._actor_manager
+        type(manager)._actor_task_failed(manager, tracked_actor_task, exception)
+
+    def on_trial_add(wrapper: "TuneController", trial: "Trial") -> None:
+        controller = vars(wrapper)["_tune_controller"]
+        vars(controller._actor_manager)["_actor_task_failed"] = partial(fail_task, controller)
+        add_trial(wrapper, trial)
+
+    vars(scheduler)["on_trial_add"] = on_trial_add
 
 
 def read_tune_arguments(instance: object) -> dict[str, Any]:

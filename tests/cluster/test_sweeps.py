@@ -25,8 +25,8 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     base = {
         "model.path": "/mnt/model",
         "data": {"train": "/mnt/rows.jsonl", "max_seq_len": 64, "packing": False, **streaming},
-        "training": {"num_epochs": 1},
-        "checkpoint.interval_steps": 50,
+        "training": {"num_epochs": 1, "eval_interval_steps": 50},
+        "data.eval": "/mnt/data.json",
         "cluster.cpus_per_worker": 2,
     }
     sweep = {"base": base, "space": {"training.global_batch_size": {"choice": [1, 8]}}, "search": "grid"}
@@ -39,12 +39,12 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/mnt/sweep", "max_concurrent_trials=1")
     folder = three.shared / "sweep"
     run = folder / "trials/0000"
-    wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 50, "it has reported", timeout_s=600)
+    wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 52, "it has reported", timeout_s=600)
     assert driver.poll() is None, driver.communicate()[0]
     three.power_off(json.loads((run / "ranks/00000.json").read_text())["host"])
     output, _ = driver.communicate(timeout=600)
     assert [trial.state for trial in read_trials(folder).values()] == ["finished", "finished"], output
     assert "trial 0 was lost and resumes from its checkpoint" in output
     assert read_attempts(run)[1].first_step >= 50
-    assert [line["step"] for line in read_metrics(run)] == list(range(1, 401))
+    assert [line["step"] for line in read_metrics(run) if "train/loss" in line] == list(range(1, 401))
     assert (folder / "best/export/model.safetensors").is_file()

@@ -266,3 +266,12 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     in_process.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
     final, again = (read_checkpoint(folder / "checkpoints/step-00000004") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())
+
+
+@pytest.mark.slow
+def test_online_trials_run_one_after_another_in_a_sweeps_actor(settings: dict[str, Any], tmp_path: Path) -> None:
+    space = {"optimizer.learning_rate": {"choice": [1e-2, 1e-3]}}
+    sweep = {"base": settings, "space": space, "search": "grid", "metric": "eval/reward", "dir": tmp_path / "sweep"}
+    result = raylm.sweep(sweep, {"max_concurrent_trials": 1, "training.max_steps": 2, "export_best": False})
+    assert result.states == {"finished": 2}
+    assert result.result_grid.get_dataframe()["pid"].nunique() == 1

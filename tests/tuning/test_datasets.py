@@ -29,6 +29,9 @@ NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
         ("data.packing", [True, False], {}, True),
         ("data.train_ratio", [0.5, 1], HELD_OUT, True),
         ("data.sample", [0.3, 0.9], HELD_OUT, False),
+        ("training.global_batch_size", [2, 4], NO_EVALUATION, False),
+        ("training.global_batch_size", [2, 4], {}, True),
+        ("training.micro_batch_size", [1, 2], NO_EVALUATION, True),
         ("run.seed", [0, 1], HELD_OUT, True),
     ],
 )
@@ -43,7 +46,7 @@ def test_a_space_is_refused_if_it_changes_the_scored_rows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    write_dataset([*PAIRS[:9], ("why", "yes " * 40)], "long.json")
+    write_dataset([*PAIRS[:9], ("why", "yes " * 80)], "long.json")
     questions = [f'{{"goal": "{goal}", "sol1": "a", "sol2": "b", "label": 0}}\n' for goal in ("Sit.", "Run.")]
     Path("piqa.jsonl").write_text("".join(questions))
     if "metric" in overrides:

@@ -18,7 +18,7 @@ RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
 TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92, "optimizers_cpu": 71}
 
 
-DATA = {"dpo": "brief", "grpo": "words"}
+DATA = {"optimizers": "words_answers", "dpo": "brief", "grpo": "words"}
 
 
 @pytest.fixture(scope="module")

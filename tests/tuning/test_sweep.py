@@ -76,6 +76,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     assert best.config == result.settings == {RATE: 1e-3}
     assert grid.get_dataframe()["eval/loss"].tolist() == [trial.last.value for trial in trials.values()]
     assert grid.num_errors == 1
+    assert Path(grid[1].path, "error.txt").read_text().count("Failure #") == 1
 
     with pytest.raises(RunDirError, match=r"contains another sweep.*--resume"):
         raylm.sweep(sweep)
@@ -119,6 +120,15 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
 ) -> None:
     """Trial 0 diverges, trial 1 is killed twice, and trial 2 once."""
 
+    class StopRepeats(FIFOScheduler):
+        def __init__(self) -> None:
+            super().__init__()
+            self.seen: list[object] = []
+
+        def on_trial_result(self, tune_controller: object, trial: object, result: dict[str, object]) -> str:
+            self.seen.append((result["trial_id"], result["step"]))
+            return self.STOP if self.seen[-1] in self.seen[:-1] else self.CONTINUE
+
     class Die(raylm.Callback):
         def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
             num_kills = {2e-3: 2, 1e-3: 1}.get(run.config.optimizer.learning_rate, 0)
@@ -126,7 +136,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
                 os.kill(os.getpid(), signal.SIGKILL)
 
     sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
-    settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "export_best": False}
+    settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "scheduler": StopRepeats()}
     folder = Path(sweep["dir"])
     result = raylm.sweep(sweep, settings)
     assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]
@@ -181,8 +191,6 @@ def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(sweep: dic
     with pytest.raises(ClusterError, match="can only run 5 trials at a time, not 9"):
         raylm.sweep(sweep, {"max_concurrent_trials": 9})
     assert not read_trials(Path(sweep["dir"]))
-    with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
-        raylm.sweep(resume=sweep["dir"], overrides={f"space.{RATE}": {"choice": [1.0]}})
 
 
 def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_cluster: ModuleType) -> None:
@@ -194,3 +202,5 @@ def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_c
     finally:
         ray_cluster.util.remove_placement_group(others)
     wait_until_free(ray_cluster)
+    with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
+        raylm.sweep(resume=sweep["dir"], overrides={f"space.{RATE}": {"choice": [1.0]}})

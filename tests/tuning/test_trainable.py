@@ -13,7 +13,7 @@ from raylm.runs.control import NO_IMPROVEMENT
 from raylm.training.job import Resources
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial
-from raylm.tuning.trials import Trial
+from raylm.tuning.trials import Trial, write_trial
 from tests.tuning.support import RATE, load_sweep, read_losses
 
 Start = Callable[[Trial, dict[str, object]], RunningTrial]
@@ -23,6 +23,7 @@ Start = Callable[[Trial, dict[str, object]], RunningTrial]
 def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
     def start_trial(trial: Trial, overrides: dict[str, object]) -> RunningTrial:
         configs = load_sweep(sweep, overrides)
+        write_trial(configs.sweep_dir, trial)
         running = RunningTrial(trial, configs, SweepData(configs.check(), tmp_path), Resources(threads=1))
         stack.callback(running.stop)
         return running
@@ -74,7 +75,7 @@ def test_every_checkpoint_with_the_metric_is_a_report(
     ("rate", "overrides", "message"),
     [
         (1e30, {}, "the weights were not updated"),
-        (1e4, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
+        (1e2, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
         (1e-3, {"training.max_time_s": 1e-9}, "ended before it reported eval/loss"),
     ],
 )

@@ -153,9 +153,11 @@ def test_a_config_object_keeps_its_searcher_and_the_schema_has_only_sections() -
     assert "TuneObject" not in json.dumps(schema)
 
 
-def test_resuming_needs_the_same_objects_and_training_settings(tmp_path: Path) -> None:
+def test_resuming_needs_the_same_objects_and_training_settings(sweep: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / MARKER).touch()
-    (tmp_path / SWEEP_FILE).write_text(dump(load(scheduler=ASHAScheduler(grace_period=2))))
+    (tmp_path / SWEEP_FILE).write_text(
+        dump(load_config(SweepConfig, sweep, {"scheduler": ASHAScheduler(grace_period=2)}))
+    )
     with pytest.raises(ConfigError, match=r'does not store: .*grace_period=2.* overrides=\{"scheduler": AsyncHyper'):
         raylm.sweep(resume=tmp_path)
     with pytest.raises(ConfigError, match=r"scheduler\.object was .*grace_period=2.* is now .*grace_period=3"):

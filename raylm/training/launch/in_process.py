@@ -14,7 +14,8 @@ from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
 from raylm.training.launch.nodes import read_node_resources
 from raylm.training.worker.data import WorkerData
-from raylm.utils.cluster import find_local_gpus, is_local, uses_local_ray
+from raylm.utils.cluster import find_local_gpus, is_local, is_on_cluster, uses_local_ray
+from raylm.utils.ray_internals import is_node_draining
 
 
 def fits_in_process(config: TrainConfig) -> bool:
@@ -48,7 +49,16 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     with (
         record_failure(job.run),
         explain_worker_errors(job, rank=0),
-        log_to_events(job.run.path, rank=0, is_driver=not job.is_trial),
+        log_to_events(job.run.path, rank=0, is_driver=True),
     ):
         store_history = partial(upload_history, job.run)
-        return train_worker(job, data, device, rank=0, world_size=1, host_share=host_share, store_history=store_history)
+        return train_worker(
+            job,
+            data,
+            device,
+            rank=0,
+            world_size=1,
+            is_node_preempted=lambda: is_on_cluster() and is_node_draining(),
+            host_share=host_share,
+            store_history=store_history,
+        )
