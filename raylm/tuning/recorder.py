@@ -103,7 +103,9 @@ class TrialRecorder(JsonLoggerCallback):
         if self._is_over():
             (run_dir / STOP_FILE).touch()
         elif not stored.has_ended and stored.number not in self._running:
-            logger.info("trial %d starts: %s", stored.number, format_settings(stored.settings))
+            step = RunDir(run_dir).read_saved_step()
+            start = f"resumes after step {step}" if step else "starts"
+            logger.info("trial %d %s: %s", stored.number, start, format_settings(stored.settings))
             self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
 
     def log_trial_result(self, iteration: int, trial: TuneTrial, result: dict[str, Any]) -> None:
@@ -163,7 +165,7 @@ class TrialRecorder(JsonLoggerCallback):
         if best := find_best(trials, self.configs.config.mode):
             trial, report = best
             summary += f"  best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
-        return [summary, *(f"trial {number}  {run.read_lines()[0]}" for number, run in list(self._running.items()))]
+        return [summary, *(f"trial {number}  {run.read_lines()[0]}" for number, run in sorted(self._running.items()))]
 
     def close(self) -> None:
         """Waits for the trackers, and frees the workers of trials that Tune has killed."""

@@ -5,7 +5,6 @@ Then it trains in a thread, which waits at each checkpoint until Tune asks for t
 It's a class because Tune gives a function no time to release its workers or its GPU.
 """
 
-import gc
 import math
 import os
 import time
@@ -110,10 +109,12 @@ class SweepTrial(Trainable):
         """Stops training, and frees the model."""
         self._trial = None
         if self._running:
+            from raylm.utils.device import release_freed_memory  # imports PyTorch
+
             self._running.stop()
             self._running = None
             forget_imported_files()
-            gc.collect()
+            release_freed_memory()
 
 
 class RunningTrial:

@@ -30,7 +30,7 @@ class TrialReport:
 
     value: the sweep's metric.
     progress: percent of the trial's steps.
-    tokens: tokens trained on so far.
+    tokens: tokens trained on so far, estimated from the average step.
     time_this_iter_s: seconds since the previous report. Tune adds them up to `time_total_s`.
     """
 

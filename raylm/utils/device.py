@@ -2,6 +2,7 @@
 
 import ctypes
 import functools
+import gc
 import os
 import time
 from contextlib import AbstractContextManager, nullcontext
@@ -104,6 +105,17 @@ def keep_freed_memory() -> None:
     if mallopt is not None:
         for parameter, value in ((arena_max, 1), (mmap_max, 0), (trim_threshold, -1)):
             mallopt(parameter, value)
+
+
+def release_freed_memory() -> None:
+    """Returns a finished run's memory to the system. The heap that `keep_freed_memory` keeps is fragmented, so it would
+    grow with every run in this process."""
+    gc.collect()
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(0)
+    if torch.cuda.is_initialized():
+        torch.cuda.empty_cache()
+        torch.cuda.reset_peak_memory_stats()
 
 
 def avoid_fragmentation() -> None:

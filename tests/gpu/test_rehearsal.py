@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.utils.dtypes import DTYPES
+from tests.conftest import PAIRS, WriteDataset
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.gradient_faults import AGREE, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
@@ -406,3 +408,31 @@ def test_evaluations_are_those_of_a_cpu(process: Ranks, model: Path, tmp_path: P
     data.write_text('{"prompt": "who are you?", "completion": "I am a model."}\n' * 3)
     [(expected, found)] = process.run(1, losses_of_rows, model, data)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
+
+
+def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Path) -> list[list[float]]:
+    """Returns the losses of two runs in a row, launched as in a sweep's actor."""
+    from raylm.runs.metrics import read_metrics
+    from raylm.training.job import Resources
+    from raylm.utils.device import release_freed_memory
+    from tests import in_process
+    from tests.gpu.pretended import pretended_gpu
+
+    settings = {"model.path": model, "data.train": data, "data.max_seq_len": 64, "training.max_steps": 2}
+    losses = []
+    with pretended_gpu(), mock.patch("raylm.training.run.find_resources", return_value=Resources(use_gpu=True)):
+        for name in ("first", "second"):
+            in_process.train(settings, {"run.dir": folder / name, "export.enabled": False})
+            release_freed_memory()
+            losses.append(
+                [line["train/loss"] for line in read_metrics(folder / name) if "memory/device_peak_gib" in line]
+            )
+    return losses
+
+
+def test_a_process_that_holds_a_gpu_trains_one_run_after_another(
+    process: Ranks, model: Path, write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    ((first, second),) = process.run(train_trials, model, write_dataset(PAIRS), tmp_path)
+    assert len(first) == 2
+    assert first == second

@@ -103,3 +103,13 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
             line["step"] for line in read_metrics(folder / "trials" / f"{trial.number:04d}") if "train/loss" in line
         ]
         assert steps == list(range(1, 121))
+
+
+@pytest.mark.gpu
+def test_trials_on_a_gpu_free_their_memory(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
+    file = sweep_file(budget={"trials": 4}, max_concurrent_trials=1, resources={"gpus_per_worker": 1})
+    _, errors = sweep_process(str(file)).communicate(timeout=600)
+    trials = read_trials(tmp_path / "sweep").values()
+    assert [trial.state for trial in trials] == ["finished"] * 4, errors
+    memory = [trial.last.metrics["memory/device_allocated_gib"] for trial in trials]
+    assert memory[-1] <= memory[1]

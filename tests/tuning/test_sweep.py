@@ -136,6 +136,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
                 os.kill(os.getpid(), signal.SIGKILL)
 
     sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
+    sweep["seed"] = 9  # keeps this order
     settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "scheduler": StopRepeats()}
     folder = Path(sweep["dir"])
     result = raylm.sweep(sweep, settings)

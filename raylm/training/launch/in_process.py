@@ -38,9 +38,6 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     if job.resources.use_gpu:
         check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
         device = torch.device("cuda", 0)  # Ray hides the node's other GPUs
-        torch.cuda.empty_cache()  # the previous trial's
-        torch.cuda.init()
-        torch.cuda.reset_peak_memory_stats(device)
     else:
         device = torch.device("cpu")
         keep_freed_memory()
