@@ -43,6 +43,8 @@ from raylm.utils.locks import work_folder
 _POLL_S = 0.05
 _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
+_TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
+"""One thread for all trials. Each new thread could get another malloc arena, and each arena keeps its memory."""
 
 
 class TrialFailedError(Exception):
@@ -137,7 +139,7 @@ class RunningTrial:
             job = begin_attempt(resolved, run, resume_point, self._data, resources)
             self._job = replace(job, is_trial=True)
             pause_at_step(run.path, self._step + 1)
-            self._training = ThreadPoolExecutor(1, "raylm-trial").submit(self._train, stack.pop_all())
+            self._training = _TRAINING_THREAD.submit(self._train, stack.pop_all())
 
     def _train(self, run_lock: ExitStack) -> WorkerResult:
         job = self._job

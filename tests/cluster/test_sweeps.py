@@ -34,7 +34,7 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     three.start_ray(1, 2, 2, options=NO_DASHBOARD)
     code, output = three.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/tmp/sweep")
     assert code == 2, output
-    assert "/tmp/sweep is not the same folder on h2 and h3" in output
+    assert "/tmp/sweep is not the same folder on h2, h3" in output
 
     driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/mnt/sweep", "max_concurrent_trials=1")
     folder = three.shared / "sweep"

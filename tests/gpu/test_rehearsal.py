@@ -433,6 +433,6 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
 def test_a_process_that_holds_a_gpu_trains_one_run_after_another(
     process: Ranks, model: Path, write_dataset: WriteDataset, tmp_path: Path
 ) -> None:
-    ((first, second),) = process.run(train_trials, model, write_dataset(PAIRS), tmp_path)
+    ((first, second),) = process.run(1, train_trials, model, write_dataset(PAIRS), tmp_path)
     assert len(first) == 2
     assert first == second
