@@ -3,8 +3,8 @@
     python benchmarks/sweep_overhead.py [--rounds 3] [--trials 12] [--steps 100]
 
 Each side starts in a new process and runs two trials at a time, with one thread each. A trial fully fine-tunes a tiny
-model, then evaluates it and saves a checkpoint. Rows have equal lengths and all tokens have a loss, so both sides do
-the same arithmetic. raylm's time includes its checks and the export of the best model.
+model, then evaluates it and saves a checkpoint. Both sides train on the same tokens, but their steps differ in speed, so
+the time outside steps is reported too. For raylm, it includes the checks and the export of the best model.
 
 The last line of stdout is one JSON object.
 """
@@ -89,7 +89,7 @@ def write_inputs(folder: Path, num_trials: int, num_steps: int) -> None:
 
 
 def time_sweep(folder: Path, num_steps: int, *command: str) -> dict[str, float]:
-    """Returns the seconds of a whole sweep, of a trial's steps, and between the steps of consecutive trials."""
+    """Returns the seconds that a sweep and its parts take."""
     from raylm.runs.metrics import read_metrics
 
     with tempfile.TemporaryDirectory(dir=folder) as work:
@@ -103,6 +103,7 @@ def time_sweep(folder: Path, num_steps: int, *command: str) -> dict[str, float]:
     lasts = sorted(lines[num_steps - 1]["time"] for lines in runs)
     return {
         "whole sweep": seconds,
+        "outside steps": seconds - (sum(lasts) - sum(firsts)) / 2,
         "one trial's steps": (sum(lasts) - sum(firsts)) / len(runs),
         "between trials": statistics.median(first - last for first, last in zip(firsts[2:], lasts, strict=False)),
     }

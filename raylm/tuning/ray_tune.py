@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import partial
 
 from ray import tune
+from ray.tune.execution.tune_controller import TuneController
+from ray.tune.experiment import Trial
 from ray.tune.schedulers import TrialScheduler
 from ray.tune.search import Searcher
 
@@ -45,7 +47,7 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
     searcher = ResumingSearcher(recorder)
     numbers = searcher.numbers
     scheduler = build_scheduler(configs)
-    _skip_repeated_reports(scheduler)
+    _keep_earlier_decisions(scheduler)
     watch_trial_errors(scheduler, recorder.note_error)
     experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
@@ -80,12 +82,23 @@ def run_on_tune(recorder: TrialRecorder, data: SweepData, resources: Resources, 
             raise error.__context__ or error from None  # Tune turns a callback's error into text
 
 
-def _skip_repeated_reports(scheduler: TrialScheduler) -> None:
-    """ASHA would file a repeated report under a lower rung, and could stop the best trial."""
+def _keep_earlier_decisions(scheduler: TrialScheduler) -> None:
+    """Lets a scheduler learn from stored reports, but decide only on new ones. Stored reports can arrive in another
+    order, in which it would stop a trial that it had let continue."""
     decide = scheduler.on_trial_result
-    vars(scheduler)["on_trial_result"] = lambda controller, trial, result: (
-        scheduler.CONTINUE if is_repeated(trial, result) else decide(controller, trial, result)
-    )
+    overruled: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
+
+    def on_trial_result(controller: TuneController, trial: Trial, result: TuneResult) -> str:
+        if trial in overruled or is_repeated(trial, result):
+            return scheduler.CONTINUE
+        decision = decide(controller, trial, result)
+        if "trial" in result:
+            return decision
+        if decision == scheduler.STOP:
+            overruled.add(trial)
+        return scheduler.CONTINUE
+
+    vars(scheduler)["on_trial_result"] = on_trial_result
 
 
 def request_resources(configs: TrialConfigs, resources: Resources, settings: Settings) -> tune.PlacementGroupFactory:

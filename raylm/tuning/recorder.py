@@ -1,6 +1,7 @@
 """The Ray Tune callback that writes trials to their folders, shows their progress, and keeps to the budget."""
 
 import logging
+import re
 import time
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,8 @@ from raylm.utils.locks import is_locked
 
 logger = logging.getLogger(__name__)
 
+_ACTOR_START_S = 60
+"""How long a sweep whose budget is spent still waits for an actor to repeat earlier reports."""
 _MAX_FAILURES = 8
 """Trials in a row that may fail without a report if only time or tokens limit the sweep, which they hardly use."""
 
@@ -45,6 +48,7 @@ class TrialRecorder(JsonLoggerCallback):
         self.stopper = _Switch()
         self.cluster = cluster
         self._scored_rows = scored_rows
+        self._retries_failed = retry_failed
         self._num_trials = count_trials(configs)
         self._num_failures = 0
         self._last_active = time.monotonic()
@@ -55,9 +59,6 @@ class TrialRecorder(JsonLoggerCallback):
         if any(trial.reports and trial.scored_rows != scored_rows for trial in self.trials.values()):
             problem = "has changed since the earlier trials, so their scores can't be compared with new ones."
             raise DataError(f"the data behind {configs.metric}", problem, "Restore it, or start a new sweep.")
-        for trial in list(self.trials.values()):
-            if retry_failed and trial.state == "failed":
-                self._save(Trial(trial.number, trial.settings, reports=trial.reports))
 
     def __getstate__(self) -> dict[str, object]:
         return {}  # Tune pickles its callbacks, but never needs them back
@@ -81,11 +82,12 @@ class TrialRecorder(JsonLoggerCallback):
     def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         """Stops the trials once the sweep is over. Tune would kill them after 10 s, even while they write a checkpoint.
         Raises ClusterError if no trial gets its resources."""
+        idle_s = time.monotonic() - self._last_active
         if any(trial.status == TuneTrial.RUNNING for trial in trials):
             self._last_active = time.monotonic()
-        elif self.is_interrupted:
+        elif self.is_interrupted or (idle_s > _ACTOR_START_S and self._is_over()):
             self.stopper.is_set = True
-        elif time.monotonic() - self._last_active > self.cluster.start_timeout_s:
+        elif idle_s > self.cluster.start_timeout_s:
             problem = f"the cluster had no room for a trial within {self.cluster.start_timeout_s:.0f} s."
             raise ClusterError("resources", problem, "See `ray status`, then continue with raylm sweep --resume.")
         for number in self._running:
@@ -102,7 +104,11 @@ class TrialRecorder(JsonLoggerCallback):
             (run_dir / name).unlink(missing_ok=True)
         if self._is_over():
             (run_dir / STOP_FILE).touch()
-        elif not stored.has_ended and stored.number not in self._running:
+            return
+        if self._retries_failed and stored.state == "failed":
+            stored = Trial(stored.number, stored.settings, reports=stored.reports)
+            self._save(stored)
+        if not stored.has_ended and stored.number not in self._running:
             step = RunDir(run_dir).read_saved_step()
             start = f"resumes after step {step}" if step else "starts"
             logger.info("trial %d %s: %s", stored.number, start, format_settings(stored.settings))
@@ -110,10 +116,10 @@ class TrialRecorder(JsonLoggerCallback):
 
     def log_trial_result(self, iteration: int, trial: TuneTrial, result: dict[str, Any]) -> None:
         """Stores a new report, and the scheduler's decision to stop the trial."""
-        earlier = self.trials[int(str(trial))]
-        stored: Trial = result.pop("trial", earlier)
+        is_new = "trial" in result
+        stored: Trial = result.pop("trial", self.trials[int(str(trial))])
         has_report = result["training_iteration"] <= len(stored.reports)
-        if not earlier.has_ended:
+        if is_new:
             if result["done"] and has_report and not stored.has_ended:
                 stored.state = "stopped"
             self._save(stored)
@@ -121,15 +127,8 @@ class TrialRecorder(JsonLoggerCallback):
             super().log_trial_result(iteration, trial, result)
 
     def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Ends a trial. Earlier reports can arrive in a new order, in which the scheduler may stop a trial that had
-        already gone further, so Tune's tables get its remaining reports here."""
-        stored = self.trials[int(str(trial))]
-        num_sent = trial.last_result.get("training_iteration", 0)
-        for count, report in enumerate(stored.reports[num_sent:], start=num_sent + 1):
-            result = {**trial.last_result, **report.to_result(self.configs.metric), "training_iteration": count}
-            self.log_trial_result(iteration, trial, result)
-            trial.update_last_result(result)
-        self._end(trial, stored)
+        """Ends a trial."""
+        self._end(trial, self.trials[int(str(trial))])
 
     def note_error(self, trial: TuneTrial, error: Exception) -> None:
         """Remembers an error's reason, and keeps Tune from restarting the trial if that can't help."""
@@ -137,7 +136,8 @@ class TrialRecorder(JsonLoggerCallback):
         free_placement_group(run)
         if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
             trial.max_failures = 0
-            self._reasons[trial] = str(cause)
+            sentences = re.split(r"(?<=\.) ", str(cause))  # the advice for resuming a single run doesn't apply
+            self._reasons[trial] = " ".join(sentence for sentence in sentences if "training.resume" not in sentence)
         else:
             self._reasons[trial] = run.stuck.read_text() if run.stuck.is_file() else describe_loss(cause)
 

@@ -9,7 +9,7 @@ import pytest
 
 from raylm.errors import TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.control import NO_IMPROVEMENT
+from raylm.runs.control import NO_IMPROVEMENT, TIME_LIMIT
 from raylm.training.job import Resources
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial
@@ -56,6 +56,7 @@ def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(sta
         ({"training.eval_interval_steps": None, "checkpoint.interval_steps": 1}, [4], ""),
         ({"training.eval_interval_steps": None, "training.evals_per_epoch": 3, "data.packing": False}, [3, 4], ""),
         ({"metric": "train/loss", "checkpoint.interval_steps": 3}, [3, 4], ""),
+        ({"training.max_time_s": 1e-9}, [1], TIME_LIMIT),
         ({"mode": "max", "training.early_stopping_patience": 1, "training.max_steps": 8}, [2, 4], NO_IMPROVEMENT),
     ],
 )
@@ -76,7 +77,7 @@ def test_every_checkpoint_with_the_metric_is_a_report(
     [
         (1e30, {}, "the weights were not updated"),
         (1e2, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
-        (1e-3, {"training.max_time_s": 1e-9}, "ended before it reported eval/loss"),
+        (1e-3, {"metric": "train/accuracy"}, "ended before it reported train/accuracy"),
     ],
 )
 def test_a_trial_without_a_finite_metric_fails(

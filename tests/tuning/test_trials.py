@@ -1,10 +1,14 @@
 """A sweep's state in its trials' folders, and the budget that's computed from it."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from ray.tune.experiment import Trial as TuneTrial
 
 from raylm.errors import DataError, RunDirError
+from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.trainable import TrialFailedError
 from raylm.tuning.trials import Trial, rank_trials, read_trials, write_trial
 from tests.tuning.support import RATE, make_recorder, make_reports, make_trial_configs
 
@@ -41,3 +45,47 @@ def test_a_sweep_is_not_resumed_on_other_evaluation_rows(tmp_path: Path) -> None
     make_recorder(make_trial_configs(tmp_path), "a")
     with pytest.raises(DataError, match="has changed since the earlier trials"):
         make_recorder(make_trial_configs(tmp_path), "b")
+
+
+def start(recorder: TrialRecorder, number: int) -> TuneTrial:
+    """Starts a trial as Tune would, but without Tune's own log files, which need a running Ray."""
+    trial = TuneTrial("trial", stub=True, trial_name_creator=lambda _: str(number))
+    with mock.patch.object(recorder, "log_trial_start"):
+        recorder.on_trial_start(0, [trial], trial)
+    return trial
+
+
+def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path, budget={"tokens": 100}))
+    for number in range(8):
+        assert recorder.may_add(number)
+        recorder.add_trial(number, {})
+        trial = start(recorder, number)
+        recorder.note_error(trial, TrialFailedError("The loss is nan. Continue with training.resume=auto."))
+        recorder.on_trial_error(0, [trial], trial)
+    assert not recorder.may_add(8)
+    assert read_trials(tmp_path)[7].reason == "The loss is nan."
+
+
+@pytest.mark.parametrize(("tokens", "state"), [(8, "failed"), (9, "unfinished")])
+def test_a_failed_trial_stays_failed_unless_its_retry_starts(tokens: int, state: str, tmp_path: Path) -> None:
+    write_trial(tmp_path, Trial(0, {}, "failed", reports=make_reports([1])))
+    start(make_recorder(make_trial_configs(tmp_path, budget={"tokens": tokens}), retry_failed=True), 0)
+    assert read_trials(tmp_path)[0].state == state
+
+
+def test_the_progress_has_the_best_trial_and_a_line_for_each_running_one(tmp_path: Path) -> None:
+    write_trial(tmp_path, Trial(0, {}, "finished", reports=make_reports([1.25, 2])))
+    write_trial(tmp_path, Trial(1, {}))
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    for number in (0, 1):
+        start(recorder, number)
+    summary, running = recorder.format_progress()
+    assert summary == "1/30 trials done  best train/loss 1.25 (trial 0, step 1)"
+    assert running.startswith("trial 1  starting")
+
+
+def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+    (tmp_path / "trials").touch()
+    with pytest.raises(RunDirError, match="trials/0000: can't be written"):
+        write_trial(tmp_path, Trial(0, {}))

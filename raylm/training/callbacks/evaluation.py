@@ -8,6 +8,7 @@ from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch, make_empty_batch
 from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.control import TIME_LIMIT
 from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks.base import Callback, Run, StepResult
 from raylm.training.callbacks.ema import use_averaged_weights
@@ -44,7 +45,7 @@ class Evaluation(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Evaluates at the end of an interval and after the last step. An urgent checkpoint is written first."""
-        if self._interval.is_due(run, result) or run.step == run.job.num_steps:
+        if self._interval.is_due(run, result) or run.step == run.job.num_steps or _is_trial_out_of_time(run):
             urgent = torch.tensor(int(run.is_urgent), device=run.strategy.device)
             self._is_delayed = bool(run.strategy.sum_over_ranks(urgent))
             if not self._is_delayed:
@@ -62,6 +63,11 @@ class Evaluation(Callback):
             results = [measure(run) for measure in self._measures]
         for metrics in results:  # after all measures, so that a failed evaluation has no metrics
             run.log(metrics)
+
+
+def _is_trial_out_of_time(run: Run) -> bool:
+    """A sweep's trial ends for good at its time limit, so it needs a score there."""
+    return bool(run.job.is_trial and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
 
 
 def _has_evaluated(run: Run) -> bool:
