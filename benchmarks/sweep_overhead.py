@@ -3,7 +3,7 @@
     python benchmarks/sweep_overhead.py [--rounds 3] [--trials 12] [--steps 100]
 
 Each side starts in a new process and runs two trials at a time, with one thread each. A trial fully fine-tunes a tiny
-model, then evaluates it and saves a checkpoint. Both sides train on the same tokens, but their steps differ in speed, so
+model, then evaluates it and saves a checkpoint. Both sides see the same tokens, but their steps differ in speed, so
 the time outside steps is reported too. For raylm, it includes the checks and the export of the best model.
 
 The last line of stdout is one JSON object.

@@ -56,7 +56,7 @@ def start(recorder: TrialRecorder, number: int) -> TuneTrial:
 
 
 def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_path: Path) -> None:
-    recorder = make_recorder(make_trial_configs(tmp_path, budget={"tokens": 100}))
+    recorder = make_recorder(make_trial_configs(tmp_path, budget={"tokens": 100, "trials": None}))
     for number in range(8):
         assert recorder.may_add(number)
         recorder.add_trial(number, {})
