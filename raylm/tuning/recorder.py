@@ -16,7 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, DataError, last_line
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.progress import RunProgress
-from raylm.runs.run_dir import CONFIG_FILE, MARKER, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.training.launch.failures import describe_loss
 from raylm.training.launch.ray_train import free_placement_group
@@ -25,8 +25,7 @@ from raylm.tuning.search import count_trials
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trainable import TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, find_best, read_trials, write_trial
-from raylm.utils.locks import is_locked
+from raylm.tuning.trials import Trial, TuneResult, find_best, read_trials, write_trial
 
 logger = logging.getLogger(__name__)
 
@@ -205,16 +204,14 @@ class TrialRecorder(JsonLoggerCallback):
         self._start_trackers(stored.number)
         for uploader in self._uploaders.get(stored.number, ()):
             uploader.end(stored.state if stored.has_ended else "stopped")
-        outcome = (
-            f", {self.configs.metric} {stored.last.value:.4g} at step {stored.last.step}" if stored.reports else ""
-        )
-        logger.info("trial %d %s%s%s", stored.number, stored.state, outcome, stored.reason and f": {stored.reason}")
+        score = f", {self.configs.metric} {stored.last.value:.4g} at step {stored.last.step}" if stored.reports else ""
+        logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
         # A trial that was just stopped still needs its checkpoint to end its run.
-        idle = [one for one in self.trials.values() if not is_locked(self.configs.trial_dir(one.number) / MARKER)]
+        idle = [one for one in self.trials.values() if not RunDir(self.configs.trial_dir(one.number)).is_open]
         prune_trials(self.configs, idle)
 
 
-def is_repeated(trial: TuneTrial, result: dict[str, Any]) -> bool:
+def is_repeated(trial: TuneTrial, result: TuneResult) -> bool:
     """Returns whether Tune already had this report before the trial's actor was lost."""
     return bool(result["step"] <= trial.metric_analysis.get("step", {}).get("max", 0))
 

@@ -68,6 +68,11 @@ class StopRequests(Callback):
         self._node_goes_away = is_node_preempted
         self._has_saved = False
 
+    def start(self, run: Run) -> None:
+        """Makes a resumed trial wait if its checkpoint hasn't been reported yet."""
+        if not run.is_over:
+            _wait_while_paused(run)
+
     def after_step(self, run: Run, result: StepResult) -> None:
         """Checks the time limit, requests to stop, and the preemption of nodes."""
         if run.strategy.rank:
@@ -87,8 +92,12 @@ class StopRequests(Callback):
         """Makes a trial wait at its checkpoint until the sweep continues or stops it."""
         if not run.job.is_trial or run.is_over:
             return
-        while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
-            run.heartbeat(f"is paused at step {run.step}")
-            time.sleep(_PAUSE_POLL_S)
+        _wait_while_paused(run)
         if run.strategy.broadcast((run.job.run.path / STOP_FILE).exists()):
             run.stopped = REQUESTED
+
+
+def _wait_while_paused(run: Run) -> None:
+    while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
+        run.heartbeat(f"is paused at step {run.step}")
+        time.sleep(_PAUSE_POLL_S)
