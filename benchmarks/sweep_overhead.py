@@ -1,6 +1,6 @@
 """Times a sweep of twelve short trials against plain Ray Tune with `reuse_actors` around TRL's SFTTrainer.
 
-    python benchmarks/sweep_overhead.py [--rounds 3] [--trials 12] [--steps 100]
+    python benchmarks/sweep_overhead.py [--rounds 3] [--trials 12] [--steps 64]
 
 Each side starts in a new process and runs two trials at a time, with one thread each. A trial fully fine-tunes a tiny
 model, then evaluates it and saves a checkpoint. Both sides see the same tokens, but their steps differ in speed, so
@@ -114,7 +114,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--trials", type=int, default=12, help="at least 3")
-    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--steps", type=int, default=64)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         write_inputs(Path(scratch), options.trials, options.steps)
