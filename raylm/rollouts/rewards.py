@@ -364,8 +364,7 @@ class ScorerPool:
         import ray
 
         options = {"num_cpus": 0, "num_gpus": self._source.reserved_gpus, **self._source.placement.to_options()}
-        # Outside the placement group of a sweep's trial, which only has room for the worker.
-        actor = ray.remote(scheduling_strategy="DEFAULT", **options)(_ScorerActor).remote()
+        actor = ray.remote(scheduling_strategy="DEFAULT", **options)(_ScorerActor).remote()  # not on a trial's bundle
         self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
         process = _Process(actor, self._loaded)
         self._processes.append(process)

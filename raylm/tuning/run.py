@@ -216,7 +216,7 @@ def _run(configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: 
         try:
             with closing(recorder), on_first_signal(recorder.interrupt), show_progress(recorder.format_progress):
                 run_on_tune(recorder, data, resources, concurrency)
-        except Exception:  # the trials so far still have results
+        except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first
             finish_sweep(configs, recorder.trials.values(), interrupted=True)
             raise
         result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)
