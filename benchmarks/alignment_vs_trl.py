@@ -139,7 +139,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.models.load import load_model
     from raylm.objectives.base import compute_sequence_log_probs
     from raylm.objectives.build import make_objective
-    from raylm.objectives.module import LossModule, try_shared_prompts
+    from raylm.objectives.module import LossModule, try_prefix_sharing
     from raylm.optim.build import build_optimizer
     from raylm.training.callbacks.reference import ReferenceLogProbs
     from raylm.training.step import train_step
@@ -170,11 +170,12 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
         ids = [np.array(part, np.int32) for row in chosen for part in _halves(row, "input_ids")]
         masks = [np.array(part, bool) for row in chosen for part in _halves(row, "loss_mask")]
         numbers = np.arange(step * pairs, (step + 1) * pairs, dtype=np.uint64)
-        return replace(collate(ids, masks), digests=numbers, margins_or_labels=torch.zeros(pairs))
+        tokens = collate(ids, masks, as_tree=module.shares_prefixes)
+        return replace(tokens, digests=numbers, margins_or_labels=torch.zeros(pairs))
 
     model = load_model(config.model, cpu, scores=config.objective.spec.scores)
     module = LossModule(model, make_objective(config))
-    try_shared_prompts(module)
+    try_prefix_sharing(module)
     batches = [batch(step) for step in range(steps)]
     if config.objective.spec.needs_reference:
         with torch.no_grad(), module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):

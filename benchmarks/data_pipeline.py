@@ -246,12 +246,15 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
 def read_batches(run: OpenRun) -> ReadingSpeed:
     """Reads all micro-batches of a run."""
     from raylm.data.batching.prefetch import BatchReader
+    from raylm.training.run_length import get_pass_options
 
     reader = BatchReader(run.config.model)
     started = time.perf_counter()
     started_cpu = time.process_time()
-    batches = reader.read(run.make_step_reader().iter_batches(run.config.training.micro_batch_size))
-    num_tokens = sum(batch.num_tokens for batch in batches)
+    options = get_pass_options(run.config, shares_prefixes=True, world_size=1)
+    size = run.config.training.micro_batch_size
+    steps = reader.read(run.make_step_reader().iter_steps(), lambda step: step.plan_passes(size, options))
+    num_tokens = sum(batch.num_tokens for batches in steps for batch in batches)
     cpu_s = time.process_time() - started_cpu
     return ReadingSpeed(num_tokens / cpu_s, num_tokens / (time.perf_counter() - started), run.count_windows())
 
@@ -315,7 +318,7 @@ def summarize_speeds(speeds: Sequence[ReadingSpeed]) -> dict[str, int]:
 def measure_memory(piece: CachedPiece, num_copies: int) -> MemoryUse:
     """Runs through the steps of all windows, without making tensors. Needs a process that has not run anything else."""
     with watch_processes() as usages, open_run(piece, num_copies, {"data.window_bytes": SMALL_WINDOW_BYTES}) as run:
-        steps = run.make_step_reader().iter_batches(GLOBAL_BATCH_SIZE)
+        steps = run.make_step_reader().iter_steps()
         next(steps)
         time.sleep(IDLE_S)
         num_early_windows = run.count_windows()

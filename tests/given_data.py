@@ -1,32 +1,48 @@
-"""Stands in for WorkerData, so that a test can hand a worker exactly the batches it wants."""
+"""A worker's data, with hooks that let a test interrupt reading and choose the evaluation batches or the rollouts."""
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-import numpy as np
+import pyarrow as pa
 
+from raylm.config.data import SourceConfig
 from raylm.data.batching.batch import PackedBatch
+from raylm.data.batching.sampler import BatchOrder
+from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
+from raylm.data.tokenization.table import TokenTable
 from raylm.training.callbacks.base import Run
+from raylm.training.worker.data import WorkerData
 
 
-@dataclass(frozen=True)
-class GivenData:
-    train: Callable[[], Iterable[PackedBatch]] = lambda: ()
-    evaluation: Callable[[], Iterable[PackedBatch]] | None = None
-    reference: Callable[[np.ndarray], Iterable[PackedBatch]] = lambda known: ()
+def build_table(rows: Iterable[dict[str, object]] = ()) -> TokenTable:
+    """Returns a table of rows that have at least `input_ids` and `loss_mask`. A row's default digest is its index."""
+    complete = []
+    for index, row in enumerate(rows):
+        head = {"file": 0, "index": index, "line": index + 1, "first": 0, "reason": "", "digest": index, "prompt": 0}
+        complete.append({**head, "length": len(row["input_ids"]), "loss_tokens": sum(row["loss_mask"]), **row})
+    return make_table([pa.Table.from_pylist(complete, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]
+
+
+@dataclass
+class GivenData(WorkerData):
+    first_window: TokenTable = field(default_factory=build_table)
+    order: BatchOrder = field(default_factory=lambda: BatchOrder((), 1, 0, ()))
+    evaluation: tuple[TokenTable, BatchOrder] | Callable[[], Iterable[PackedBatch]] | None = None
+    on_read: Callable[[int], None] = lambda step: None
     rollouts: Callable[[], object] | None = None
 
-    def read_training(self, run: Run) -> Iterable[PackedBatch]:
-        return self.train()
+    def read_training(self, run: Run) -> Iterable[list[PackedBatch]]:
+        for batches in super().read_training(run):
+            self.on_read(batches[0].step)
+            yield batches
 
     def read_evaluation(self, run: Run) -> Iterable[PackedBatch]:
-        return self.evaluation()
+        return self.evaluation() if callable(self.evaluation) else super().read_evaluation(run)
 
-    def read_unknown(self, run: Run, known_digests: np.ndarray) -> Iterable[PackedBatch]:
-        return self.reference(known_digests)
+    def _iter_evaluation(self) -> Iterable[object]:
+        return () if callable(self.evaluation) else super()._iter_evaluation()
 
     def start_collector(self, run: Run) -> object:
         return self.rollouts()
-
-    def find_window_start(self, run: Run) -> tuple[int, ...]:
-        return ()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import numpy as np
 import torch
 
 from raylm.config.train import TrainConfig
@@ -121,22 +122,18 @@ def train_rank(
     from raylm.runs.run_dir import RunDir
     from raylm.training.job import WorkerJob
     from raylm.training.launch.export_task import export_trained_model
+    from raylm.training.run_length import plan_evaluation
+    from raylm.training.worker.data import WorkerData
     from raylm.training.worker.main import train_worker
-    from tests.given_data import GivenData
 
     plan = make_plan(config, rows)
-    micro = config.training.micro_batch_size
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from)
-    evaluation = None
+    assert job.read_start_step() == start
+    data = WorkerData(rows.to_table(), plan)
     if config.data.eval:
-        evaluation = lambda: list(rows.stream(plan, micro, rank=rank, world=world_size))[: 3 - rank]  # noqa: E731
-    data = GivenData(
-        lambda: rows.stream(plan, micro, start=start, rank=rank, world=world_size),
-        evaluation,
-        lambda known: rows.missing(known, rank=rank, world=world_size),
-    )
+        data.evaluation = (data.first_window, plan_evaluation(config, rows.lengths, np.zeros(len(rows.lengths))))
     result = train_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
     if rank == 0:
         export_trained_model(job, result)

@@ -6,7 +6,7 @@ come from the first rows of each file, which assumes that the other rows are sim
 
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, inf
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.readers import count_rows
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.tokenization.report import DataReport, make_table
-from raylm.data.tokenization.row_tokenizer import HEAD_SCHEMA, RowTokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowReader, open_dataset
@@ -40,6 +40,7 @@ class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
     table: all sequences, which may have no tokens. Sequences that were not read are represented by copies of others.
+    tokenized: the sequences that were read, with their tokens.
     report: counts of the rows that were read.
     source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample` (estimated
     from the first rows), or `beginning` (only the first rows, because the size of compressed and remote files is
@@ -48,6 +49,7 @@ class DatasetEstimate:
     """
 
     table: TokenTable
+    tokenized: TokenTable
     report: DataReport
     source: str
     scale: float = 1.0
@@ -56,6 +58,11 @@ class DatasetEstimate:
     def num_sequences(self) -> int:
         """Estimated number of sequences."""
         return round(len(self.table.lengths) * self.scale)
+
+    @property
+    def num_examples(self) -> int:
+        """Estimated number of sequences, if a conversation's turns count as one."""
+        return round(int(np.count_nonzero(self.table.unit_lengths)) * self.scale)
 
     @property
     def exact(self) -> bool:
@@ -72,12 +79,12 @@ class DatasetEstimate:
 class _FileSample:
     """The first rows of each file.
 
-    heads: the tokenized rows, without their tokens.
+    blocks: the tokenized rows.
     size_factors: for each file, the rows that a run uses per row that was read.
     origin: see `DatasetEstimate.source`.
     """
 
-    heads: list[pa.Table]
+    blocks: list[pa.Table]
     size_factors: np.ndarray
     origin: str
 
@@ -118,8 +125,8 @@ def _estimate_from_window(reader: WindowReader, config: DataConfig, *, num_windo
     if config.train_ratio < 1:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     if num_windows > 1:
-        return DatasetEstimate(table, report, "window", num_windows)
-    return DatasetEstimate(table, report, "tokenized" if reader.num_tokenized else "cache")
+        return DatasetEstimate(table, table, report, "window", num_windows)
+    return DatasetEstimate(table, table, report, "tokenized" if reader.num_tokenized else "cache")
 
 
 def _estimate_from_sample(
@@ -131,7 +138,7 @@ def _estimate_from_sample(
     where: str,
 ) -> DatasetEstimate:
     is_exact = sample.origin == "tokenized"
-    table, report = make_table(sample.heads, files, sources)
+    table, report = make_table(sample.blocks, files, sources)
     # The fraction of bad rows may be lower in the rest of large files, but a malformed row stops the run anywhere.
     if is_exact:
         report.check(where, on_bad_row=config.on_bad_row, max_bad_ratio=config.max_bad_ratio)
@@ -155,10 +162,11 @@ def _estimate_from_sample(
     if config.eval_ratio:
         is_evaluated = select_held_out(table, config.eval_ratio)[0].find(table)
         selected = selected[~is_evaluated[selected]]
-    table = table.take(selected)
+    tokenized = table.take(np.unique(selected))
+    table = replace(table, stored=table.stored.drop_columns(["input_ids", "loss_mask", "images"])).take(selected)
     if config.train_ratio < 1:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
-    return DatasetEstimate(table, report, sample.origin, scale)
+    return DatasetEstimate(table, tokenized, report, sample.origin, scale)
 
 
 def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:
@@ -166,7 +174,7 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
     sample_rows = max(8, min(SAMPLE_ROWS, 32 * SAMPLE_ROWS // len(files)))
     source_of_file = np.array([file.source for file in files])
     num_rows = np.zeros(len(files))
-    heads: list[pa.Table] = []
+    blocks: list[pa.Table] = []
     size_factors = np.full(len(files), config.sample)
     origin = "tokenized" if config.sample == 1 else "sample"
     for number, file in enumerate(files):
@@ -178,7 +186,7 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
             max_rows = ceil(min(sample_rows, remaining_rows))
         sample_config = config.model_copy(update={"sample": 1.0, "max_rows": max_rows})
         raw_tables = list(read_files([number], files, sample_config))
-        heads += [_tokenize_head(row_tokenizer, raw) for raw in raw_tables]
+        blocks += [row_tokenizer.tokenize(raw) for raw in raw_tables]
         num_rows[number] = sum(raw.num_rows for raw in raw_tables)
         if num_rows[number] < sample_rows:
             continue  # all rows that the run uses from this file
@@ -194,8 +202,4 @@ def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer
         else:
             read_bytes = sum(pc.sum(pc.binary_length(raw["text"])).as_py() or 0 for raw in raw_tables)
             size_factors[number] *= max(1, size / max(1, read_bytes))
-    return _FileSample(heads, size_factors, origin)
-
-
-def _tokenize_head(row_tokenizer: RowTokenizer, raw: pa.Table) -> pa.Table:
-    return row_tokenizer.tokenize(raw).select(HEAD_SCHEMA.names)
+    return _FileSample(blocks, size_factors, origin)

@@ -95,11 +95,16 @@ def compute_data_stats(
     if PAIRS in report.kinds or LABELED in report.kinds:  # these rows have two sequences
         packed_length *= 2
     num_packed = plan_epoch(
-        table.lengths, max_seq_len=packed_length, packing=bool(config.packing), shuffle=config.shuffle, seed=0, epoch=0
+        table.unit_lengths,
+        max_seq_len=packed_length,
+        packing=bool(config.packing),
+        shuffle=config.shuffle,
+        seed=0,
+        epoch=0,
     ).num_packed_sequences
     return counts | {
         "packed_rows": num_packed,
-        "padding": round(1 - report.tokens / (num_packed * packed_length), 4),
+        "padding": round(1 - int(table.unit_lengths.clip(max=packed_length).sum()) / (num_packed * packed_length), 4),
         "duplicates": len(duplicates),
         "duplicate_examples": [
             (locate(row_starts[row]), locate(row_starts[first_occurrences[digest_indices[row]]]))

@@ -66,7 +66,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
     scorer = LocalScorer(config, files)
     scorer.load_tokenizer(model_config, needs_chat=False)
     use = make_command_model_use(model_config, config.max_seq_len, scores=False)
-    use = replace(use, kept_rows=lambda shape: slice(None), shares_prompts=False)  # only questions have shared prompts
+    use = replace(use, kept_rows=lambda shape: slice(None))
     with ExitStack() as stack:
         module = load_checked(use, device, precision, lambda model: _prepare_for_cpu(model, stack)).module
         scorer.use_module(module, module, precision, device)

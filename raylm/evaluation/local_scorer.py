@@ -1,7 +1,7 @@
 """Scores rows and questions with a model in this process, on one GPU or on the CPU.
 
-Sequences are packed without padding, as in training. The choices of a question share its text, so the text is computed
-only once (objectives/shared_prefix.py). Only scored tokens reach the output layer.
+Sequences are packed without padding, as in training. Shared prefixes, such as few-shot examples or the question before
+its choices, are computed once. Only scored tokens reach the output layer.
 """
 
 import logging
@@ -13,10 +13,12 @@ import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.shared import ModelConfig
+from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
+from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
 from raylm.errors import ModelError
-from raylm.evaluation.loglikelihood import Group, Likelihood, LoglikelihoodScorer
+from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -93,12 +95,14 @@ class LocalScorer(LoglikelihoodScorer):
     ) -> None:
         """Uses a model that is already loaded, such as one in training. forward: runs the module on a batch."""
         self._module = module
+        self._shares_prefixes = module.shares_prefixes
         self._run = forward
         self._precision = precision
         self._device = device
 
-    def _score_packs(self, packs: Sequence[Sequence[Group]]) -> Iterable[list[Likelihood]]:
-        return map(self._forward, packs)
+    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
+        for planned in passes:
+            yield self._forward([sequences[index] for index in planned.members], as_tree=planned.is_tree)
 
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
         from raylm.models.greedy import generate_greedy_tokens
@@ -108,7 +112,7 @@ class LocalScorer(LoglikelihoodScorer):
         with autocast(self._precision, self._device):
             return generate_greedy_tokens(self._module.model, prompts, ends)
 
-    def _forward(self, groups: Sequence[Group]) -> list[Likelihood]:
+    def _forward(self, parts: Sequence[TokenSequence], *, as_tree: bool) -> list[Likelihood]:
         """Returns the likelihoods of all sequences, from one forward pass."""
         import torch
 
@@ -117,11 +121,10 @@ class LocalScorer(LoglikelihoodScorer):
 
         assert self._module is not None
         assert self._run is not None
-        parts = [part for group in groups for part in group]
-        batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts])
+        batch = collate([part.input_ids for part in parts], [part.loss_mask for part in parts], as_tree=as_tree)
         images = [image for part in parts for image in part.images]
         pixels = self._image_reader.load_pixels(images)
-        batch = replace(batch, group_sizes=tuple(map(len, groups)), images=pixels).to(self._device)
+        batch = replace(batch, images=pixels).to(self._device)
         with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
             log_probs, is_best = self._run(batch)
         counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
@@ -151,15 +154,14 @@ def _score_tokens(model: "PreTrainedModel", hidden: "Tensor", batch: "PackedBatc
     import torch
 
     from raylm.models.structure import get_output_layer
-    from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions
+    from raylm.objectives.base import select_labeled
+    from raylm.objectives.cross_entropy import compute_logits
 
     head = get_output_layer(model)
-    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+    labeled_states, labels = select_labeled(hidden, batch)
     log_probs = []
     is_best = []
-    for states, targets in zip(
-        hidden[labeled].split(CHUNK_TOKENS), batch.labels[labeled].split(CHUNK_TOKENS), strict=True
-    ):
+    for states, targets in zip(labeled_states.split(CHUNK_TOKENS), labels.split(CHUNK_TOKENS), strict=True):
         logits = compute_logits(states, head)
         log_probs.append(logits.gather(1, targets[:, None]).squeeze(1) - logits.logsumexp(-1))
         is_best.append(logits.argmax(-1) == targets)

@@ -4,6 +4,7 @@ This module decides which tokens are scored, so they are the same wherever the m
 (local_scorer.py) or behind a server (server_scorer.py).
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -13,12 +14,13 @@ import numpy as np
 
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.data.batching.packing import pack_best_fit
+from raylm.data.batching.passes import Pass, PassOptions, plan_passes
 from raylm.data.cache import compute_key
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
 from raylm.data.templates.reasoning import CompletionReader, close_reasoning
 from raylm.data.tokenization.encoder import TokenSequence
+from raylm.data.tokenization.table import Example
 from raylm.evaluation.tasks import Question, SourceRow, build_messages
 from raylm.inference.result_log import Line
 
@@ -27,9 +29,8 @@ if TYPE_CHECKING:
 
 SHOWN_CHARS = 300
 """Length of the beginning of a dataset row in its result."""
-
-Group = Sequence[TokenSequence]
-"""Sequences with tokens to score (`loss_mask`), such as a question with each of its choices."""
+_BRANCH_ROOM = 0.25
+"""A pass is at least this much longer than the longest sequence, so that a long question fits with all its choices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,7 @@ class LoglikelihoodScorer(ABC):
         """files: files of all datasets."""
         self._config = config
         self._files = files
+        self._shares_prefixes = False
 
     def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
         """Scores questions, or rows of a dataset if there is no task."""
@@ -67,8 +69,8 @@ class LoglikelihoodScorer(ABC):
         rows_by_id = {row.number: row for row in rows}
         sample_turns = {}
         ids_by_row: dict[int, list[int]] = {}
-        groups = []
-        group_lines = []
+        scored_sequences = []
+        scored_lines = []
         for sequence in sequences:
             line = lines[sequence["index"]]
             problem = "is a preference pair." if sequence["first"] else sequence["problem"]
@@ -91,12 +93,12 @@ class LoglikelihoodScorer(ABC):
             scored_ids = tokens.input_ids[tokens.loss_mask]
             ids_by_row.setdefault(line["id"], []).extend(scored_ids.tolist())
             line["bytes"] += len(self._tokenizer.decode(scored_ids, skip_special_tokens=True).encode())
-            groups.append([tokens])
-            group_lines.append(line)
+            scored_sequences.append(tokens)
+            scored_lines.append(line)
             parts = None if tokens.images else split_last_turn(ids, mask)
             if parts and rows_by_id[line["id"]].is_sampled:
                 sample_turns[line["id"]] = parts
-        for line, (likelihood,) in zip(group_lines, self._compute_likelihoods(groups), strict=True):
+        for line, likelihood in zip(scored_lines, self._compute_likelihoods(scored_sequences), strict=True):
             line["nats"] -= likelihood.log_likelihood
         for number, row_ids in ids_by_row.items():
             lines[number] |= self._describe_tokens(row_ids)
@@ -113,19 +115,20 @@ class LoglikelihoodScorer(ABC):
         """Chooses an answer to each question."""
         encoded = [self._encode(task, question) for question in questions]
         fitting = [pairs for pairs in encoded if self._check_length(pairs) is None]
-        scores = iter(self._compute_likelihoods([[_build_sequence(*pair) for pair in pairs] for pairs in fitting]))
+        scores = iter(self._compute_likelihoods([_build_sequence(*pair) for pairs in fitting for pair in pairs]))
         lines = []
         for question, pairs in zip(questions, encoded, strict=True):
             if problem := self._check_length(pairs):
                 lines.append({"id": question.id, "error": problem, "error_kind": "too_long"})
                 continue
             _, scored_ids = pairs[question.expected]
-            lines.append(_choose_answer(task, question, next(scores)) | self._describe_tokens(scored_ids.tolist()))
+            likelihoods = [next(scores) for _ in pairs]
+            lines.append(_choose_answer(task, question, likelihoods) | self._describe_tokens(scored_ids.tolist()))
         return lines
 
     @abstractmethod
-    def _score_packs(self, packs: Sequence[Sequence[Group]]) -> Iterable[list[Likelihood]]:
-        """Returns the likelihoods of all sequences in each pack. A pack has the tokens for one forward pass."""
+    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
+        """Returns the likelihoods of each pass's members."""
 
     @abstractmethod
     def _generate(self, prompts: Sequence[np.ndarray], ends: set[int]) -> list[np.ndarray]:
@@ -210,19 +213,20 @@ class LoglikelihoodScorer(ABC):
             return f"has {longest} tokens, more than max_seq_len={limit}."
         return None
 
-    def _compute_likelihoods(self, groups: Sequence[Group]) -> list[list[Likelihood]]:
-        """Returns the likelihood of each sequence in each group."""
+    def _compute_likelihoods(self, sequences: Sequence[TokenSequence]) -> list[Likelihood]:
+        """Returns the likelihood of each sequence's scored tokens (`loss_mask`)."""
         from raylm.objectives.roles import MAX_FORWARD_TOKENS
 
-        lengths = np.array([sum(len(part.input_ids) for part in group) for group in groups], np.int64)
-        results: list[list[Likelihood]] = [[] for _ in groups]
-        packs = list(pack_best_fit(lengths, max(MAX_FORWARD_TOKENS, int(lengths.max(initial=0)))))
-        scored_packs = self._score_packs([[groups[index] for index in members] for members in packs])
-        for members, likelihoods in zip(packs, scored_packs, strict=True):
-            scored = iter(likelihoods)
-            for index in members:
-                results[index] = [next(scored) for _ in groups[index]]
-        return results
+        if not sequences:
+            return []
+        examples = [Example([part.input_ids], int(part.loss_mask.sum()), bool(part.images)) for part in sequences]
+        longest = max(example.num_tokens for example in examples)
+        options = PassOptions(max(MAX_FORWARD_TOKENS, math.ceil(longest * (1 + _BRANCH_ROOM))), self._shares_prefixes)
+        passes = plan_passes(examples, [np.arange(len(examples))], options)
+        results: dict[int, Likelihood] = {}
+        for planned, likelihoods in zip(passes, self._score_passes(sequences, passes), strict=True):
+            results.update(zip(planned.members.tolist(), likelihoods, strict=True))
+        return [results[index] for index in range(len(sequences))]
 
 
 def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> Line:

@@ -16,11 +16,12 @@ from typing import Any
 import numpy as np
 
 from raylm.config.evaluation import EvaluateConfig
+from raylm.data.batching.passes import Pass
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.api_client import NUM_REQUESTS, ApiClient, RowRefused
-from raylm.evaluation.loglikelihood import Group, Likelihood, LoglikelihoodScorer
+from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.tasks import build_messages
 from raylm.models.folder import find_exported_model, resolve_model_folder
 
@@ -100,7 +101,8 @@ class ServerScorer(LoglikelihoodScorer):
             self._check_chat_template()
         logger.info("%s: rows of up to %d tokens, with the tokenizer of %s", self._url, self._max_seq_len, source.name)
 
-    def _score_packs(self, packs: Sequence[Sequence[Group]]) -> Iterable[list[Likelihood]]:
+    def _score_passes(self, sequences: Sequence[TokenSequence], passes: Sequence[Pass]) -> Iterable[list[Likelihood]]:
+        packs = [[sequences[index] for index in planned.members] for planned in passes]
         with ThreadPoolExecutor(NUM_REQUESTS) as pool:
             return list(pool.map(self._request_likelihoods, packs))
 
@@ -122,9 +124,8 @@ class ServerScorer(LoglikelihoodScorer):
         with ThreadPoolExecutor(NUM_REQUESTS) as pool:
             return list(pool.map(request_completion, prompts))
 
-    def _request_likelihoods(self, groups: Sequence[Group]) -> list[Likelihood]:
+    def _request_likelihoods(self, sequences: Sequence[TokenSequence]) -> list[Likelihood]:
         """Returns the likelihoods of all sequences, from one request."""
-        sequences = [sequence for group in groups for sequence in group]
         prompts = [sequence.input_ids.tolist() for sequence in sequences]
         self._check_tokenizer("".join(map(self._tokenizer.decode, prompts)))
         choices = self._complete(prompts, max_tokens=1, prompt_logprobs=1)

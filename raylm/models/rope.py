@@ -76,6 +76,13 @@ def build_rope_overrides(hf_config: "PreTrainedConfig") -> dict[str, Any]:
     return overrides if text_config is hf_config else {"text_config": overrides}
 
 
+def depends_on_batch(hf_config: "PreTrainedConfig", max_seq_len: int) -> bool:
+    """Returns whether sequences of up to `max_seq_len` tokens get frequencies that depend on a batch's longest one."""
+    text_config = hf_config.get_text_config()
+    rope_type = (getattr(text_config, "rope_parameters", None) or {}).get("rope_type")
+    return rope_type in ("dynamic", "longrope") and max_seq_len > get_original_positions(text_config)
+
+
 def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int | None:
     """Returns the maximum context length in tokens, including the scaling, or None if there is no limit. hf_config:
     a transformers configuration, or the content of config.json."""

@@ -11,10 +11,13 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.nn import functional
 
 from raylm.data.batching.batch import PackedBatch
+from raylm.data.schema import IGNORE_INDEX
 from raylm.models.structure import get_output_layer
-from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions
+from raylm.objectives.cross_entropy import compute_token_log_probs
+from raylm.utils.device import copy_to_device
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -39,15 +42,37 @@ class Objective(Protocol):
         """Returns the sums of the loss and of each metric over the units of a batch, (1 + metrics,) fp32.
 
         model: the transformers model, without the wrapper of PEFT.
-        hidden: (tokens, hidden_size), the last hidden states of its decoder.
+        hidden: (computed tokens, hidden_size), its decoder's last hidden states. Read them with `select_states`.
         """
+
+
+def find_labeled_positions(batch: PackedBatch) -> Tensor:
+    """Returns the positions that have a label, (labels,) int64, without waiting for a GPU."""
+    return (batch.labels != IGNORE_INDEX).nonzero_static(size=batch.loss_tokens).squeeze(1)
+
+
+def select_states(hidden: Tensor, batch: PackedBatch, positions: Tensor) -> Tensor:
+    """Returns the hidden states at some positions of a batch's complete sequences, (n, hidden_size).
+
+    hidden: (computed tokens, hidden_size). positions: (n,) int64.
+    """
+    if batch.tree is None:
+        return hidden.index_select(0, positions)
+    sources = copy_to_device(torch.from_numpy(batch.tree.sources), hidden.device)
+    return functional.embedding(sources[positions], hidden)  # adds a shared token's gradients in a fixed order
+
+
+def select_labeled(hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
+    """Returns the hidden states that have a label, (labels, hidden_size), and those labels, (labels,) int64."""
+    positions = find_labeled_positions(batch)
+    return select_states(hidden, batch, positions), batch.labels[positions]
 
 
 def compute_sequence_log_probs(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
     """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
     sequence. Both are (sequences,) fp32."""
-    labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-    log_probs = compute_token_log_probs(hidden.index_select(0, labeled), get_output_layer(model), batch.labels[labeled])
+    states, labels = select_labeled(hidden, batch)
+    log_probs = compute_token_log_probs(states, get_output_layer(model), labels)
     sums, counts = sum_by_sequence(log_probs, batch).unbind(1)
     return sums, counts.clamp(min=1)
 
@@ -69,7 +94,7 @@ def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
         rank = dist.get_rank(batch.group)
     lengths = batch.seq_lengths.to(device, non_blocking=True)
     indices = torch.arange(len(lengths), device=device).repeat_interleave(lengths, output_size=num_tokens * world_size)
-    return indices[rank * num_tokens :][find_labeled_positions(batch.labels, batch.loss_tokens)]
+    return indices[rank * num_tokens :][find_labeled_positions(batch)]
 
 
 def reshape_to_pairs(values: Tensor, batch: PackedBatch) -> Tensor:

@@ -6,7 +6,6 @@ import torch
 from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
-from raylm.data.schema import IGNORE_INDEX
 from raylm.models.structure import OutputLayer
 
 PRODUCT_ELEMENTS = 2**24
@@ -21,37 +20,23 @@ def next_token_loss(
     chunk_tokens: int = 1024,
     label_smoothing: float = 0.0,
     dtype: torch.dtype | None = None,
-    count: int | None = None,
     token_losses: Tensor | None = None,
 ) -> Tensor:
-    """Returns the summed cross-entropy in nats over labeled positions, 0-d fp32. The caller divides by the global
-    count.
+    """Returns the summed cross-entropy in nats, 0-d fp32. The caller divides by the global count.
 
-    hidden: (tokens, hidden_size).
-    labels: (tokens,) int64, the next token of each position, or IGNORE_INDEX for no loss.
+    hidden: (n, hidden_size), the states at labeled positions.
+    labels: (n,) int64, the next token of each, without IGNORE_INDEX.
     label_smoothing: fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section 7).
     dtype: data type of the matrix products. Default: that of autocast, or of hidden. Loss and softmax are fp32.
-    count: number of labeled positions, if it is known. Otherwise, the host waits for the GPU.
-    token_losses: (count,) fp32, receives the loss of each labeled position.
+    token_losses: (n,) fp32, receives each label's loss.
 
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
     memory is chunk_tokens x vocab_size x 8 bytes. Without labels, the loss is 0 and still has a gradient.
     """
-    labeled = find_labeled_positions(labels, count)
     dtype = dtype or get_matmul_dtype(hidden)
     options = (head.cap, torch.is_grad_enabled(), chunk_tokens, dtype, label_smoothing, token_losses)
-    states = hidden.index_select(0, labeled)
-    loss: Tensor = _FusedCrossEntropy.apply(states, head.weight, head.bias, labels[labeled], *options)
+    loss: Tensor = _FusedCrossEntropy.apply(hidden, head.weight, head.bias, labels, *options)
     return loss
-
-
-def find_labeled_positions(labels: Tensor, count: int | None = None) -> Tensor:
-    """Returns the positions of the labels with loss, (count,) int64. count: their number, if it is known. Otherwise,
-    the host waits for a GPU."""
-    is_labeled = labels != IGNORE_INDEX
-    if count is None:
-        return is_labeled.nonzero().squeeze(1)
-    return is_labeled.nonzero_static(size=count).squeeze(1)
 
 
 def compute_token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *, chunk_tokens: int = 1024) -> Tensor:

@@ -10,12 +10,12 @@ from torch.autograd.function import FunctionCtx
 from raylm.config.objective import DistillationSettings
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, get_output_layer
+from raylm.objectives.base import find_labeled_positions, select_states
 from raylm.objectives.cross_entropy import (
     OutputGradients,
     apply_temperature,
     compute_logits,
     compute_softcap_slope,
-    find_labeled_positions,
     get_matmul_dtype,
 )
 
@@ -27,7 +27,7 @@ class TeacherModel(Protocol):
     """The teacher as the objective uses it. training/callbacks/teacher.py loads it."""
 
     def compute_states(self, batch: PackedBatch) -> AbstractContextManager[tuple[Tensor, OutputLayer]]:
-        """Provides the teacher's last hidden states, (tokens, hidden_size), and its output layer within a block."""
+        """Provides the teacher's last hidden states (see Objective) and its output layer within a block."""
 
 
 class DistillObjective:
@@ -55,13 +55,13 @@ class DistillObjective:
         """Returns the sums of the KL divergence and of the metric over the labels of a batch."""
         assert self.teacher is not None, "the teacher is missing"
         temperature = self._temperature
-        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+        labeled = find_labeled_positions(batch)
         self.losses = torch.empty(len(labeled), device=hidden.device)
         with self.teacher.compute_states(batch) as (teacher_hidden, teacher_head):
             return compute_kl_divergence(
-                hidden.index_select(0, labeled) / temperature,
+                select_states(hidden, batch, labeled) / temperature,
                 apply_temperature(get_output_layer(model), temperature),
-                teacher_hidden.index_select(0, labeled) / temperature,
+                select_states(teacher_hidden, batch, labeled) / temperature,
                 apply_temperature(teacher_head, temperature),
                 reverse=self._is_reverse,
                 token_losses=self.losses,

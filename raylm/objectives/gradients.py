@@ -10,7 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,11 +21,10 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.data.schema import IGNORE_INDEX
 from raylm.models.experts.quantized import Nf4Matrices
 from raylm.models.prepare import find_dropout_rates
 from raylm.models.structure import get_decoder_blocks, get_output_layer, unwrap_model
-from raylm.objectives.base import compute_sequence_log_probs
+from raylm.objectives.base import compute_sequence_log_probs, select_labeled
 from raylm.objectives.cross_entropy import next_token_loss
 from raylm.objectives.module import LossModule
 from raylm.objectives.sft import SftObjective
@@ -47,7 +46,7 @@ class ComputePath:
     attention: str = "eager"
     """Name of the implementation in transformers."""
     packs_sequences: bool = False
-    shares_prompts: bool = False
+    shares_prefixes: bool = False
     is_plain: bool = True
     """Use PyTorch's cross-entropy, don't compile, and run the last block without gradient checkpointing and 4-bit
     kernels. One block is enough to show a fault, and doing this in all blocks would need more memory than a step."""
@@ -113,22 +112,22 @@ def _take_medians_over_blocks(names: Sequence[str], values: Tensor) -> Tensor:
     return medians
 
 
-def make_probe_batches(vocab_size: int, max_tokens: int, *, seed: int, packs_sequences: bool) -> list[PackedBatch]:
-    """Returns a test row: three random sequences, of which the last two have a common prompt without labels.
+def make_probe_batches(vocab_size: int, max_tokens: int, path: ComputePath, *, seed: int) -> list[PackedBatch]:
+    """Returns a test row in one batch, or in one batch per sequence if `path` doesn't pack them.
 
-    max_tokens: limit for all of them together. They have at least 10.
-    packs_sequences: return one batch instead of one for each sequence.
+    It has four random sequences. Three of them form a tree: they share a prompt without labels, and two of those also
+    share a turn with labels. max_tokens: the limit for all of them together, which have at least 18.
     """
     rng = np.random.default_rng(seed)
     num_tokens = min(max_tokens, MAX_PROBE_TOKENS)
-    first, prompt, long, short = (
+    first, prompt, turn, long, short, other = (
         rng.integers(0, vocab_size, max(2, int(fraction * num_tokens))).astype(np.int32)
-        for fraction in (0.15, 0.1, 0.45, 0.2)
+        for fraction in (0.09, 0.08, 0.05, 0.41, 0.08, 0.08)
     )
-    sequences = [first, np.append(prompt, long), np.append(prompt, short)]
+    sequences = [first, *map(np.concatenate, ([prompt, turn, long], [prompt, turn, short], [prompt, other]))]
     masks = [np.ones(len(first), bool), *(np.arange(len(ids)) >= len(prompt) for ids in sequences[1:])]
-    if packs_sequences:
-        return [replace(collate(sequences, masks), group_sizes=(1, 2))]
+    if path.packs_sequences or path.shares_prefixes:
+        return [collate(sequences, masks, as_tree=path.shares_prefixes)]
     return [collate([ids], [mask]) for ids, mask in zip(sequences, masks, strict=True)]
 
 
@@ -155,7 +154,6 @@ def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float
         for owner, name in find_dropout_rates(model):
             override(owner, name, 0.0)
         override(text_config, "_attn_implementation", path.attention)
-        override(module, "shares_prompts", path.shares_prompts)
         if path.is_plain:
             stack.enter_context(torch.compiler.set_stance("force_eager"))
             blocks = [part for part in model.get_decoder().modules() if isinstance(part, GradientCheckpointingLayer)]
@@ -181,21 +179,19 @@ def _compute_loss(
     model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, *, fuses: bool, is_sft: bool, smoothing: float
 ) -> Tensor:
     """Returns the summed cross-entropy, (1,). fuses: use the function of cross_entropy.py that the objective uses."""
+    states, labels = select_labeled(hidden, batch)
     if model.get_output_embeddings() is None:
         # A new score head is 0, and would give the decoder no gradient. So the hidden states serve as logits.
-        labels = batch.labels.where(batch.labels == IGNORE_INDEX, batch.labels % hidden.shape[1])
-        loss = functional.cross_entropy(hidden.float(), labels, ignore_index=IGNORE_INDEX, reduction="sum")
+        loss = functional.cross_entropy(states.float(), labels % states.shape[1], reduction="sum")
     elif not fuses:
         head = get_output_layer(model)
-        logits = functional.linear(hidden, head.weight, head.bias).float()
+        logits = functional.linear(states, head.weight, head.bias).float()
         if head.cap is not None:
             logits = torch.tanh(logits / head.cap) * head.cap
-        loss = functional.cross_entropy(
-            logits, batch.labels, ignore_index=IGNORE_INDEX, reduction="sum", label_smoothing=smoothing
-        )
+        loss = functional.cross_entropy(logits, labels, reduction="sum", label_smoothing=smoothing)
     elif is_sft:
         head = get_output_layer(model)
-        loss = next_token_loss(hidden, head, batch.labels, label_smoothing=smoothing, count=batch.loss_tokens)
+        loss = next_token_loss(states, head, labels, label_smoothing=smoothing)
     else:
         loss = -compute_sequence_log_probs(model, hidden, batch)[0].sum()
     return torch.stack([loss])  # FSDP warns of views

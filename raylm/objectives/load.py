@@ -30,7 +30,7 @@ from raylm.models.load import (
 from raylm.models.precision import convert_weights
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.weight_files import check_conversion
-from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
+from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
 from raylm.objectives.roles import POLICY, ModelUse
 
 if TYPE_CHECKING:
@@ -160,5 +160,5 @@ def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
             may_change=use.config.attention == "auto",
             remedy=f"Set {use.unpacked_settings}." if use.unpacked_settings else "Use another model.",
         )
-        if use.shares_prompts:
-            try_shared_prompts(module, precision)
+        if use.shares_prefixes:
+            try_prefix_sharing(module, precision, max_seq_len=use.max_seq_len or 0)

@@ -8,7 +8,6 @@ loaded model on short sequences, because its name does not guarantee them.
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -18,19 +17,20 @@ from torch import Tensor, nn
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_arguments, register_segments
+from raylm.models.attention.prefixes import TreeLayout
 from raylm.models.attention.state_space import find_mixers, prepare_mixers, set_boundaries, supports_packing
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers, record_calls
 from raylm.models.flops import count_step_flops, list_matrices
 from raylm.models.precision import look_up_in_fp32
+from raylm.models.rope import depends_on_batch
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
 from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
 from raylm.objectives.balancing import BALANCING_METRIC, compute_balancing_loss
-from raylm.objectives.base import Objective
+from raylm.objectives.base import Objective, select_states
 from raylm.objectives.cross_entropy import compute_logits
 from raylm.objectives.sft import SftObjective
-from raylm.objectives.shared_prefix import share_prompts
-from raylm.utils.device import autocast
+from raylm.utils.device import autocast, copy_to_device
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Compute = Callable[["PreTrainedModel", Tensor, PackedBatch], Tensor]
-"""Function of the transformers model, the last hidden states (tokens, hidden_size) and the batch."""
+"""Function of the transformers model, the last hidden states (see Objective) and the batch."""
 
 PROBE_LENGTHS = (5, 30, 17)
 """Lengths of the test sequences: longer than the attention windows of tiny test models, shorter than their context."""
@@ -72,8 +72,8 @@ class LossModule(nn.Module):
         self._compute: Compute = self.objective
         self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
         """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
-        self.shares_prompts = False
-        """Whether the common prefix of several sequences is computed once (shared_prefix.py)."""
+        self.shares_prefixes = False
+        """Whether batches may be prefix trees. `try_prefix_sharing` sets it."""
         self._neftune_alpha = neftune_alpha
         self._router_aux_loss_coef = router_aux_loss_coef
         look_up_in_fp32(unwrap_model(model))
@@ -152,26 +152,28 @@ class LossModule(nn.Module):
         return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
     def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
-        """Returns the last hidden states, (tokens, hidden_size), multiplied by the scale of the logits."""
-        can_share = self.shares_prompts and get_attention(model) in WITH_PREFIXES  # checks change the implementation
-        if not (can_share and batch.group_sizes and not batch.images):
-            return self._run_decoder(model, batch)
-        shared = share_prompts(batch)
-        return self._run_decoder(model, shared.batch, shared.continues)[shared.copies]
-
-    def _run_decoder(self, model: "PreTrainedModel", batch: PackedBatch, continues: Tensor | None = None) -> Tensor:
-        """Returns the scaled last hidden states of all tokens of a batch. continues: see SharedPrefixBatch."""
+        """Returns the last hidden states, (computed tokens, hidden_size), multiplied by the scale of the logits."""
         ids = batch.input_ids
+        positions = batch.position_ids
         lengths = batch.seq_lengths
+        attention = get_attention(model)
+        tree_arguments = {}
+        if tree := batch.tree:
+            assert attention in WITH_PREFIXES, f"{attention} would ignore the prefixes"
+            computed = copy_to_device(torch.from_numpy(tree.computed), ids.device)
+            ids = ids[:, computed]
+            positions = positions[:, computed]
+            lengths = torch.from_numpy(tree.branch_lengths)
+            tree_arguments["tree_layout"] = TreeLayout(lengths.tolist(), tree.paths, uses_masks=attention == SEGMENTS)
         self._seq_lengths = lengths  # for the noise of NEFTune
         if self._mixers:  # without kernels in the plain implementations, which the checks compare with and fall back to
-            allows_kernels = get_attention(model) not in ("eager", SEGMENTS)
+            allows_kernels = attention not in ("eager", SEGMENTS)
             set_boundaries(self._mixers, lengths, ids.device, allows_kernels=allows_kernels)
         if self._expert_choices:
-            self._expert_choices.set_tokens(ids, batch.position_ids)
-        arguments = build_image_arguments(model, ids, batch.position_ids, lengths, batch.images)
-        arguments |= build_packed_arguments(lengths, get_attention(model), ids.device, continues, batch.group)
-        output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments)
+            self._expert_choices.set_tokens(ids, positions)
+        arguments = build_image_arguments(model, ids, positions, lengths, batch.images)
+        arguments |= build_packed_arguments(lengths, attention, ids.device, batch.group)
+        output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments, **tree_arguments)
         scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
         if scale != 1:
@@ -186,36 +188,42 @@ def get_attention(model: "PreTrainedModel") -> str:
     return model.config.get_text_config()._attn_implementation
 
 
-@torch.no_grad()
-def try_shared_prompts(module: LossModule, precision: str = "fp32") -> None:
-    """Enables computing the common prefix of the sequences of a group only once, if the hidden states stay the same.
+def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
+    """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model."""
+    if find_mixers(model.get_decoder()):  # a test could miss their error in bf16
+        return "recurrent layers"
+    if get_attention(model) not in WITH_PREFIXES:
+        return f"model.attention={get_attention(model)}"
+    if depends_on_batch(model.config, max_seq_len):
+        return "RoPE scaling that depends on the sequence length"
+    return ""
 
-    Implementations of attention that build a mask do not support this. Layers with a recurrent state, such as those of
-    Mamba, are excluded without a test, because their error can be below the tolerance of bf16.
+
+@torch.no_grad()
+def try_prefix_sharing(module: LossModule, precision: str = "fp32", *, max_seq_len: int = 0) -> None:
+    """Sets `module.shares_prefixes` if a test tree has the same hidden states as each of its sequences alone.
 
     precision: precision of a step.
+    max_seq_len: the length of the longest sequence, if it's known.
     """
     model = unwrap_model(module.model)
-    device = next(module.parameters()).device
-    module.shares_prompts = False
-    if get_attention(model) not in WITH_PREFIXES or find_mixers(model.get_decoder()):
+    module.shares_prefixes = False
+    if find_model_obstacle(model, max_seq_len):
         return
+    device = next(module.parameters()).device
     ids = np.random.default_rng(0).integers(0, model.config.get_text_config().vocab_size, 60).astype(np.int32)
-    sequences = [np.append(ids[:40], ids[40:47]), np.append(ids[:40], ids[47:])]
-    batch = replace(collate(sequences, [np.ones(len(sequence), bool) for sequence in sequences]), group_sizes=(2,)).to(
-        device
-    )
+    sequences = [ids[:30], np.append(ids[:10], ids[30:45]), np.append(ids[:23], ids[45:])]
+    batch = collate(sequences, [np.ones(len(sequence), bool) for sequence in sequences], as_tree=True).to(device)
     was_training = module.training
     module.eval()
-    with autocast(precision, device), module.reuse_experts(ExpertChoices()):
-        expected = module.compute_hidden_states(model, batch)
-        module.shares_prompts = True
-        module.shares_prompts = _is_close(
-            module.compute_hidden_states(model, batch), expected, PROBE_TOLERANCE[precision]
-        )
-    if not module.shares_prompts:
-        logger.warning("The model gives other outputs with shared prompts: it computes the prompt of each completion")
+    with autocast(precision, device), module.reuse_experts(ExpertChoices()), torch.compiler.set_stance("force_eager"):
+        expected = torch.cat([_compute_probe_states(module, [sequence], device) for sequence in sequences])
+        hidden = module.compute_hidden_states(model, batch)
     module.train(was_training)
+    states = select_states(hidden, batch, torch.arange(batch.num_tokens, device=device))
+    module.shares_prefixes = _is_close(states, expected, PROBE_TOLERANCE[precision])
+    if not module.shares_prefixes:
+        logger.info("the model's outputs change when prefixes are shared, so it computes each sequence in full")
 
 
 @torch.no_grad()

@@ -12,8 +12,8 @@ from torch import Tensor
 from raylm.config.objective import PolicyGradientSettings
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import get_output_layer
-from raylm.objectives.base import map_labels_to_sequences, stack_sums, sum_by_sequence
-from raylm.objectives.cross_entropy import apply_temperature, compute_token_log_probs, find_labeled_positions
+from raylm.objectives.base import map_labels_to_sequences, select_labeled, stack_sums, sum_by_sequence
+from raylm.objectives.cross_entropy import apply_temperature, compute_token_log_probs
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -92,10 +92,9 @@ class PolicyGradientObjective:
 
     def compute_log_probs(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
         """Returns the log-probability of each label at the sampling temperature, (loss_tokens,) fp32."""
-        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
+        states, labels = select_labeled(hidden, batch)
         head = apply_temperature(get_output_layer(model), self._temperature)
-        states = hidden.index_select(0, labeled) / self._temperature
-        return compute_token_log_probs(states, head, batch.labels[labeled])
+        return compute_token_log_probs(states / self._temperature, head, labels)
 
 
 def _average_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:

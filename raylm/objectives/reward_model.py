@@ -8,7 +8,7 @@ from torch.nn.functional import softplus
 
 from raylm.config.objective import RewardModelSettings
 from raylm.data.batching.batch import PackedBatch
-from raylm.objectives.base import PAIR_METRICS, reshape_to_pairs, sum_pair_metrics
+from raylm.objectives.base import PAIR_METRICS, reshape_to_pairs, select_states, sum_pair_metrics
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -45,5 +45,5 @@ def compute_sequence_scores(model: "PreTrainedModel", hidden: Tensor, batch: Pac
     """Returns the output of the score head at the last token of each sequence, (sequences,) fp32."""
     last_positions = batch.seq_lengths.cumsum(0).to(hidden.device) - 1
     with torch.autocast(hidden.device.type, enabled=False):  # bf16 would round scores to 8 bits
-        scores: Tensor = model.score(hidden.index_select(0, last_positions).float())
+        scores: Tensor = model.score(select_states(hidden, batch, last_positions).float())
     return scores.squeeze(1)

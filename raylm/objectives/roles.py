@@ -12,6 +12,7 @@ from raylm.config.objective import SUPERVISED
 from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
+from raylm.models.attention.packed import MASKED
 from raylm.models.folder import find_exported_model
 
 MAX_FORWARD_TOKENS = 4096
@@ -50,8 +51,8 @@ class ModelUse:
     """Whether a forward pass can have several sequences."""
     unpacked_settings: str | None = None
     """Settings that give each forward pass one sequence, for error messages. None if there are no such settings."""
-    shares_prompts: bool = False
-    """Whether sequences have common prompts, which are computed once if the model supports it."""
+    shares_prefixes: bool = False
+    """Whether shared prefixes are computed once, if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
     """For weights that are sharded, quantized or parked after loading: see `rows` of `load_for_sharding`."""
     experts_folder: Path | None = None
@@ -73,7 +74,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         forward_tokens=config.packed_length * config.training.micro_batch_size,
         scores=config.objective.spec.scores,
         packs_sequences=always_packs or bool(config.data.packing) or config.training.micro_batch_size > 1,
-        shares_prompts=has_groups,
+        shares_prefixes=not find_setting_obstacle(config),
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )
     if has_groups:
@@ -82,6 +83,19 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
     if always_packs:
         settings += ", and remove section evaluation"
     return replace(use, unpacked_settings=settings)
+
+
+def find_setting_obstacle(config: TrainConfig) -> str:
+    """Returns a setting that needs every sequence computed in full, or an empty string."""
+    if config.loss.neftune_alpha:  # each sequence has its own noise
+        return "loss.neftune_alpha"
+    if config.loss.router_aux_loss_coef:  # it averages over each sequence's tokens
+        return "loss.router_aux_loss_coef"
+    if config.training.sequence_parallel_size > 1:
+        return "training.sequence_parallel_size"
+    if config.model.attention in MASKED:
+        return f"model.attention={config.model.attention}"
+    return ""
 
 
 def make_teacher_use(config: TrainConfig) -> ModelUse:
@@ -108,7 +122,7 @@ def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) 
 def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
     """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
     forward_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
-    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, forward_tokens, scores=scores, shares_prompts=not scores)
+    return ModelUse(COMMAND_MODEL, model_config, max_seq_len, forward_tokens, scores=scores, shares_prefixes=not scores)
 
 
 def _make_row_selector(config: TrainConfig) -> Callable[[torch.Size], slice]:

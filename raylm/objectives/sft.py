@@ -9,7 +9,8 @@ from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import ConfigError
 from raylm.models.structure import get_output_layer
-from raylm.objectives.cross_entropy import compute_token_log_probs, find_labeled_positions, next_token_loss
+from raylm.objectives.base import select_labeled
+from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
 from raylm.utils.imports import load_function
 
 if TYPE_CHECKING:
@@ -34,15 +35,9 @@ class SftObjective:
         """Returns the summed loss of the labels of a batch, (1,). dtype: data type of the matrix products."""
         smoothing = self._config.label_smoothing if model.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
-        loss = next_token_loss(
-            hidden,
-            get_output_layer(model),
-            batch.labels,
-            label_smoothing=smoothing,
-            dtype=dtype,
-            count=batch.loss_tokens,
-            token_losses=self.losses,
-        )
+        states, labels = select_labeled(hidden, batch)
+        head = get_output_layer(model)
+        loss = next_token_loss(states, head, labels, label_smoothing=smoothing, dtype=dtype, token_losses=self.losses)
         return torch.stack([loss])  # FSDP warns of views
 
 
@@ -58,17 +53,13 @@ class CustomLoss(SftObjective):
         self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
     ) -> Tensor:
         """Returns the summed loss of the labels of a batch, (1,). Raises ConfigError for a result of another shape."""
-        labeled = find_labeled_positions(batch.labels, batch.loss_tokens)
-        if not model.training or not len(labeled):
+        if not model.training or not batch.loss_tokens:
             return super().__call__(model, hidden, batch, dtype)
-        log_probs = compute_token_log_probs(
-            hidden.index_select(0, labeled), get_output_layer(model), batch.labels[labeled]
-        )
+        states, labels = select_labeled(hidden, batch)
+        log_probs = compute_token_log_probs(states, get_output_layer(model), labels)
         losses = self._function(log_probs)
         if getattr(losses, "shape", None) != log_probs.shape:
-            problem = (
-                f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labeled)} log-probabilities."
-            )
+            problem = f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labels)} log-probabilities."
             raise ConfigError("objective.function", problem, "Return a tensor with the loss of each.")
         self.losses = losses.detach().float()
         return torch.stack([losses.sum()])

@@ -1,7 +1,6 @@
 """Converts a recorded generation batch to micro-batches."""
 
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -12,20 +11,18 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_empty_batch
 from raylm.data.batching.packing import pack_best_fit
-from raylm.data.tokenization.table import ROW_ORIGIN
-from raylm.objectives.shared_prefix import MAX_SHARING_FACTOR, count_common_prefix
+from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.tokenization.table import ROW_ORIGIN, Example
 from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
 
 
 def build_step_batches(
-    table: pa.Table, step: int, config: TrainConfig, *, rank: int, world_size: int, shares_prompts: bool = False
+    table: pa.Table, step: int, config: TrainConfig, options: PassOptions, *, rank: int
 ) -> list[PackedBatch]:
     """Returns a rank's micro-batches of a step. All ranks get the same number.
 
     table: the generation batch of the step (ROLLOUT_SCHEMA). Rollouts with an advantage of 0 are only needed for a KL
         term.
-    shares_prompts: whether the common prefix of a group is computed once (objectives/shared_prefix.py), so that more
-        rollouts fit into a micro-batch. It must be the same on all ranks.
     """
     rows = table.filter(pc.equal(table["step"], step))
     is_pairs = config.objective.name == "online_dpo"
@@ -34,24 +31,14 @@ def build_step_batches(
     log_probs = _to_arrays(rows["log_probs"])
     masks = [steps >= 0 for steps in _to_arrays(rows["weights_steps"])]  # True for tokens that the model has sampled
     token_ids = [np.concatenate(parts) for parts in zip(prompts, completions, strict=True)]
-
-    def count_tokens(group: Sequence[int]) -> int:
-        """Returns the number of tokens that a forward pass computes for a group of sequences, or more if
-        MAX_SHARING_FACTOR limits the group."""
-        members = [token_ids[index] for index in group]
-        repeated = (len(members) - 1) * count_common_prefix(members) if shares_prompts else 0
-        total = sum(map(len, members))
-        return max(total - repeated, math.ceil(total / MAX_SHARING_FACTOR))
-
     rollout_indices, first_rows = index_rollouts(rows)
     rewards = rows["reward"].to_numpy()[first_rows].reshape(len(pc.unique(rows["group"])), -1)  # (prompts, generations)
     counts = np.array([int(mask.sum()) for mask in masks])
-    capacity = config.packed_length * config.training.micro_batch_size
     advantages = None
     if is_pairs:
         last_rows = np.append(first_rows[1:], rows.num_rows) - 1  # the sequence with the end of each rollout
         pairs = np.arange(len(rewards))[:, None] * rewards.shape[1] + select_best_and_worst(rewards)
-        groups = last_rows[pairs[has_signal(rewards)]].tolist()
+        example_rows = last_rows[pairs[has_signal(rewards)]]
     else:
         is_used = (counts > 0) & ~rows["agent_failed"].fill_null(False).to_numpy()
         if settings := config.objective.policy_gradient:
@@ -62,20 +49,22 @@ def build_step_batches(
             advantages = advantages[rollout_indices]
             weights = weights[rollout_indices]
             is_used = is_used & is_trained[rollout_indices]
-        by_prompt = np.split(np.arange(rows.num_rows), first_rows[:: rewards.shape[1]][1:])
-        groups = [part for group in by_prompt for part in _split_group(group[is_used[group]], count_tokens, capacity)]
-    sizes = np.array([count_tokens(group) for group in groups], int)
+        example_rows = np.flatnonzero(is_used)[:, None]
+    examples = [Example([token_ids[index] for index in sides], counts[sides].sum()) for sides in example_rows]
+    passes = _plan_by_prompt(examples, rows["group"].to_numpy()[example_rows[:, 0]], options)
     batches = []
-    for packed in pack_best_fit(sizes, max(capacity, int(sizes.max(initial=0)))):
-        members = np.concatenate([groups[number] for number in packed])
+    for planned in passes[rank :: options.world_size]:
+        members = example_rows[planned.members].ravel()
+        if not len(members):
+            batches.append(make_empty_batch())
+            continue
         ids = [token_ids[index] for index in members]
         loss_masks = [np.concatenate([np.zeros(len(prompts[index]), bool), masks[index]]) for index in members]
-        group_sizes = tuple(len(groups[number]) for number in packed)
-        logged_members = members[::2] if is_pairs else members  # a pair has one loss
-        origins = np.array([(step, index, 0, 0) for index in logged_members], ROW_ORIGIN)
-        batch = replace(collate(ids, loss_masks), step=step, group_sizes=group_sizes, rows=origins)
+        origins = np.array([(step, index, 0, 0) for index in example_rows[planned.members, 0]], ROW_ORIGIN)
+        batch = replace(collate(ids, loss_masks, as_tree=planned.is_tree), step=step, rows=origins)
         if is_pairs:
-            batch = replace(batch, margins_or_labels=torch.zeros(len(packed)), digests=np.array(packed, np.uint64))
+            digests = planned.members.astype(np.uint64)
+            batch = replace(batch, margins_or_labels=torch.zeros(len(digests)), digests=digests)
         elif advantages is not None:
             rollout_inputs = RolloutInputs(
                 log_probs=_to_tensor(np.concatenate([log_probs[index][masks[index]] for index in members])),
@@ -84,9 +73,7 @@ def build_step_batches(
             )
             batch = replace(batch, rollout_inputs=rollout_inputs)
         batches.append(batch)
-    rank_batches = batches[rank::world_size]
-    num_per_rank = max(1, math.ceil(len(batches) / world_size))
-    return rank_batches + [make_empty_batch() for _ in range(num_per_rank - len(rank_batches))]
+    return batches
 
 
 def index_rollouts(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:
@@ -121,18 +108,12 @@ def _compute_loss_weights(
     return weights * counts[is_used].sum(), is_used
 
 
-def _split_group(
-    group: Iterable[int], count_tokens: Callable[[Sequence[int]], int], capacity: int
-) -> Iterator[list[int]]:
-    """Splits the rollouts of a prompt if they do not fit into one micro-batch. Each part computes the prompt again."""
-    part = list[int]()
-    for index in group:
-        if part and count_tokens([*part, index]) > capacity:
-            yield part
-            part = []
-        part.append(index)
-    if part:
-        yield part
+def _plan_by_prompt(examples: Sequence[Example], prompts: np.ndarray, options: PassOptions) -> list[Pass]:
+    """Plans all ranks' passes, keeping a prompt's rollouts together. prompts: (examples,) each one's prompt number."""
+    _, prompt_indices = np.unique(prompts, return_inverse=True)
+    sizes = np.bincount(prompt_indices, [example.num_tokens for example in examples])
+    groups = [np.flatnonzero(np.isin(prompt_indices, packed)) for packed in pack_best_fit(sizes, options.max_tokens)]
+    return plan_passes(examples, groups, options)
 
 
 def _to_arrays(column: pa.ChunkedArray) -> list[np.ndarray]:

@@ -195,7 +195,7 @@ class RolloutCollector:
         indices: list[tuple[int, int]] = []
         prompts: list[Prompt] = []
         for step in missing:
-            batch = self._steps.get_batch(step, 0, self._steps.order.global_batch_size)
+            batch = self._steps.get_step(step)
             indices += [(step, index) for index in batch.rows.tolist()]
             prompts += fetch_prompts(batch.table, batch.rows.tolist())
         self._folder.mkdir(parents=True, exist_ok=True)

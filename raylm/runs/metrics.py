@@ -59,6 +59,7 @@ METRIC_NAMES = (
     "train/learning_rate",
     "train/epoch",
     "train/tokens",
+    "train/computed_tokens",
     "train/tokens_per_second",
     "train/flops",
     "train/mfu",

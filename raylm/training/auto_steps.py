@@ -29,7 +29,10 @@ _SETTINGS = ("training.global_batch_size", "training.num_epochs", "data.packing"
 
 @dataclass(frozen=True, slots=True)
 class EpochSize:
-    """The amount of training data in one epoch, with the datasets' weights applied."""
+    """The amount of training data in one epoch, with the datasets' weights applied.
+
+    A conversation is one example, and its history counts once, even if the template splits its turns.
+    """
 
     num_examples: float
     num_tokens: float
@@ -38,7 +41,9 @@ class EpochSize:
 def measure_epoch(table: "TokenTable", *, scale: float) -> EpochSize:
     """Returns the size of an epoch with `scale` times as much data as `table`."""
     repeats = table.weights.by_source[table.weights.sources]
-    return EpochSize(scale * float(repeats.sum()), scale * float((repeats * table.lengths).sum()))
+    return EpochSize(
+        scale * float(repeats[table.unit_lengths > 0].sum()), scale * float((repeats * table.unit_lengths).sum())
+    )
 
 
 def choose_steps(config: TrainConfig, size: EpochSize) -> TrainConfig:

@@ -80,7 +80,8 @@ class PreparedData:
     @cached_property
     def order(self) -> BatchOrder:
         """Which sequences each step trains on."""
-        return self.streamed_order or plan_order(self.resolve_auto(self.config), self.table.lengths, self.table.weights)
+        table = self.table
+        return self.streamed_order or plan_order(self.resolve_auto(self.config), table.unit_lengths, table.weights)
 
     def reuse_for(self, config: TrainConfig) -> "PreparedData | None":
         """Returns this data for another run on the same tokens, such as a sweep's next trial. Returns None if that run
@@ -304,7 +305,7 @@ def _add_evaluation(config: TrainConfig, data: PreparedData, table: TokenTable, 
     """Adds evaluation rows. sets: see `plan_evaluation`."""
     if config.objective.is_online:
         return replace(data, prompts=table)
-    return replace(data, evaluation=(table, plan_evaluation(data.resolve_auto(config), table.lengths, sets)))
+    return replace(data, evaluation=(table, plan_evaluation(data.resolve_auto(config), table.unit_lengths, sets)))
 
 
 def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:

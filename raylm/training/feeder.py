@@ -103,8 +103,8 @@ class WindowPlanner:
             reports = (report for earlier, report in self._reports.items() if earlier <= number)
             self._check_total(reduce(DataReport.add, reports, job.first_report), number)
         self._check_unchanged(number, table.compute_digest())
-        plan = get_packing_options(job.config).plan_window(table.lengths, table.weights, epoch=epoch, window=number)
-        return Window(table, plan)
+        options = get_packing_options(job.config)
+        return Window(table, options.plan_window(table.unit_lengths, table.weights, epoch=epoch, window=number))
 
     def _warn(self, number: int, report: DataReport) -> None:
         """Logs what no earlier window has shown."""

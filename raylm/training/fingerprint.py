@@ -57,7 +57,7 @@ def fingerprint_data(dataset: WindowedDataset, table: TokenTable) -> dict[str, s
 
     Later windows aren't tokenized yet, so data with several windows is also compared by its text.
     """
-    lengths = hashlib.sha256(table.lengths.tobytes()).hexdigest()
+    lengths = hashlib.sha256(table.unit_lengths.tobytes()).hexdigest()
     texts = []
     if len(dataset.windows) > 1:
         texts = [dataset.digest_source(index) for index in range(len(dataset.settings.config.train))]

@@ -10,6 +10,7 @@ import numpy as np
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.packing import EpochPlan
+from raylm.data.batching.passes import PassOptions
 from raylm.data.batching.sampler import BatchOrder, PackingOptions, plan_run
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError
@@ -27,6 +28,8 @@ _FEW_STEPS = 50
 """A run gets a warning if it's below both limits."""
 SAMPLE_SEQUENCES = 65_536
 """Maximum number of sequences that are packed for an estimate. Packing a million takes seconds per epoch."""
+_EVALUATION_MICRO_BATCHES = 8
+"""Micro-batches per rank that an evaluation reads at once. More would share a few more prefixes."""
 _SAFETY_FACTOR = 2
 """With `max_steps` and `num_epochs`, the steps are not counted if the epochs seem to have this many times more."""
 
@@ -46,10 +49,22 @@ def get_packing_options(config: TrainConfig) -> PackingOptions:
     return PackingOptions(config.packed_length, packing, config.data.shuffle, config.run.seed)
 
 
+def get_pass_options(config: TrainConfig, *, shares_prefixes: bool, world_size: int) -> PassOptions:
+    """Returns the limits on a run's forward passes."""
+    micro_batch_size = config.training.micro_batch_size
+    is_packed = config.data.packing or config.objective.is_online
+    return PassOptions(
+        max_tokens=micro_batch_size * config.packed_length,
+        shares_prefixes=shares_prefixes,
+        max_examples=None if is_packed else micro_batch_size,
+        world_size=world_size,
+    )
+
+
 def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights | None) -> BatchOrder:
     """Plans the order of training data that have one window.
 
-    lengths: number of tokens of each sequence.
+    lengths: see `TokenTable.unit_lengths`.
     weights: how often an epoch uses each sequence.
     """
     return plan_run(
@@ -68,7 +83,7 @@ def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int) 
     training = config.training
     if not training.max_steps:
         return None
-    plan = get_packing_options(config).plan_window(table.lengths, table.weights, epoch=0)
+    plan = get_packing_options(config).plan_window(table.unit_lengths, table.weights, epoch=0)
     epoch_steps = math.ceil(plan.num_packed_sequences * num_windows / training.sequences_per_step)
     if not epoch_steps or epoch_steps * (training.epoch_limit or math.inf) < _SAFETY_FACTOR * training.max_steps:
         return None
@@ -90,7 +105,7 @@ class StepCounter:
         """table: the first window."""
         self._training = config.training
         self._options = get_packing_options(config)
-        self._first_plan = self._options.plan_window(table.lengths, table.weights, epoch=0)
+        self._first_plan = self._options.plan_window(table.unit_lengths, table.weights, epoch=0)
         self._num_packed = np.zeros(config.training.epoch_limit or 1, np.int64)
         self._num_windows = 0
         self.add(table)
@@ -98,7 +113,7 @@ class StepCounter:
     def add(self, table: TokenTable) -> None:
         """Counts the packed sequences of the next window in each epoch."""
         for epoch in range(len(self._num_packed)):
-            plan = self._options.plan_window(table.lengths, table.weights, epoch=epoch, window=self._num_windows)
+            plan = self._options.plan_window(table.unit_lengths, table.weights, epoch=epoch, window=self._num_windows)
             self._num_packed[epoch] += plan.num_packed_sequences
         self._num_windows += 1
 
@@ -124,11 +139,10 @@ class StepCounter:
 def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) -> BatchOrder:
     """Plans one pass over each evaluation set: epoch k of the plan is set k.
 
-    lengths, sets: (n,) number of tokens and number of the set for each sequence. Raises DataError if a set has no
-    usable rows.
+    lengths, sets: (n,) each sequence's unit length and set. Raises DataError if a set has no usable rows.
     """
     data_config = config.data
-    micro_batch_size = config.training.micro_batch_size
+    batch_size = get_evaluation_batch_size(config)
     options = PackingOptions(config.packed_length, bool(data_config.packing), shuffle=False, seed=0)
     epochs = []
     for set_index in range(len(data_config.eval) or 1):
@@ -138,18 +152,22 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
             raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
         epoch = options.plan_window(lengths[sequences], None, epoch=0)
         epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
-    num_batches = tuple(math.ceil(epoch.num_packed_sequences / micro_batch_size) for epoch in epochs)
-    return BatchOrder(tuple(epochs), micro_batch_size, sum(num_batches), num_batches)
+    num_batches = tuple(math.ceil(epoch.num_packed_sequences / batch_size) for epoch in epochs)
+    return BatchOrder(tuple(epochs), batch_size, sum(num_batches), num_batches)
+
+
+def get_evaluation_batch_size(config: TrainConfig) -> int:
+    """Returns the number of packed sequences whose passes are planned together outside of training steps."""
+    return _EVALUATION_MICRO_BATCHES * config.training.micro_batch_size * config.cluster.max_workers
 
 
 def count_examples_per_step(order: BatchOrder, table: TokenTable) -> int:
-    """Returns the average number of examples (sequences or pairs) in a step. table: the first window."""
-    return round(order.compute_mean_per_step(np.ones(len(table.lengths))))
+    """Returns the average number of examples (texts, conversations or pairs) in a step. table: the first window."""
+    return round(order.compute_mean_per_step(table.unit_lengths > 0))
 
 
 def describe_steps(order: BatchOrder, table: TokenTable) -> str:
-    """Returns the number of steps of an epoch and of the run, and of examples (sequences or pairs) in a step. table:
-    the first window."""
+    """Returns the number of steps of an epoch and of the run, and of examples in a step. table: the first window."""
     examples = format_count(count_examples_per_step(order, table), "example")
     epoch_length = format_count(order.steps_per_epoch[0], "step")
     if order.is_estimated:
@@ -202,16 +220,18 @@ def warn_about_idle_workers(config: TrainConfig) -> None:
 def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstimate:
     """Estimates the length of a run by packing a sample of its sequences."""
     lengths = sample.table.lengths
+    unit_lengths = sample.table.unit_lengths
     weights = sample.table.weights
     training = config.training
     if sample.exact or (sample.scale == 1 and len(lengths) <= SAMPLE_SEQUENCES):
-        order = plan_order(config, lengths, weights)
+        order = plan_order(config, unit_lengths, weights)
         return StepEstimate(order.steps_per_epoch, order.num_steps, round(order.compute_mean_per_step(lengths)))
-    chosen = np.linspace(0, len(lengths) - 1, min(len(lengths), SAMPLE_SEQUENCES)).astype(np.int64)
-    scale = sample.num_sequences / len(chosen)
-    lengths = lengths[chosen]
-    weights = replace(weights, sources=weights.sources[chosen])
-    epoch = get_packing_options(config).plan_window(lengths, weights, epoch=0)
+    starts = np.flatnonzero(unit_lengths)
+    chosen = np.linspace(0, len(starts) - 1, min(len(starts), SAMPLE_SEQUENCES)).astype(np.int64)
+    scale = sample.num_examples / len(chosen)
+    lengths = np.add.reduceat(lengths, starts)[chosen]
+    weights = replace(weights, sources=weights.sources[starts[chosen]])
+    epoch = get_packing_options(config).plan_window(unit_lengths[starts[chosen]], weights, epoch=0)
     epoch_steps = math.ceil(round(epoch.num_packed_sequences * scale) / training.sequences_per_step)
     num_steps = epoch_steps * training.max_epochs
     if training.max_steps:

@@ -36,6 +36,8 @@ class StepOutput:
     """Norm before clipping. Infinite if the loss scaler has skipped the update."""
     tokens: int
     """Number of tokens of all ranks."""
+    computed_tokens: int
+    """Number of tokens of all ranks without the repeats of shared prefixes."""
     loss_tokens: int
     """Number of labels of all ranks."""
 
@@ -65,13 +67,16 @@ def train_step(
     """
     objective = strategy.module.objective
     # A batch without labels is only a filler. Counting its token would make the total depend on the number of ranks.
+    labeled = [batch for batch in micro_batches if batch.loss_tokens]
     counts = [
-        (batch.num_tokens if batch.loss_tokens else 0, batch.loss_tokens, objective.count(batch))
-        for batch in micro_batches
+        sum(batch.num_tokens for batch in labeled),
+        sum(batch.num_computed_tokens for batch in labeled),
+        sum(batch.loss_tokens for batch in labeled),
+        sum(map(objective.count, micro_batches)),
     ]
-    totals = strategy.sum_numbers([sum(column) for column in zip(*counts, strict=True)])
+    totals = strategy.sum_numbers(counts)
     # In online RL, a step has no units if all rollouts of each prompt have the same reward. Its gradient is 0.
-    units = totals[2].clamp(min=1)
+    units = totals[-1].clamp(min=1)
     local_batches = split_micro_batches(micro_batches, strategy.sequence_group)
     losses: list[Tensor] = []
     sums = accumulate_gradients(
@@ -82,13 +87,13 @@ def train_step(
     results = (norm.view(1), totals, strategy.sum_over_ranks(sums), *losses)
     # The host waits for the GPU only here.
     on_host = torch.cat([result.to(sums.device).double() for result in results]).tolist()
-    grad_norm, tokens, loss_tokens, num_units, *values = on_host
+    grad_norm, tokens, computed_tokens, loss_tokens, num_units, *values = on_host
     loss, *metrics = (value / max(1, num_units) for value in values[: len(sums)])
     if strategy.sequence_group is None or dist.get_rank(strategy.sequence_group) == 0:
         record_losses(step, np.concatenate([batch.rows for batch in local_batches]), values[len(sums) :])
 
     if scaler and math.isfinite(loss) and not scaler.accepts(grad_norm, strategy.optimizer, step=step):
-        return StepOutput(loss, metrics, math.inf, int(tokens), int(loss_tokens))
+        return StepOutput(loss, metrics, math.inf, int(tokens), int(computed_tokens), int(loss_tokens))
     if not (math.isfinite(loss) and math.isfinite(grad_norm)):
         raise TrainingError(
             f"step {step}",
@@ -98,7 +103,7 @@ def train_step(
     if grad_norm > max_grad_norm:
         strategy.clip_gradients(max_grad_norm, norm)
     strategy.optimizer_step()
-    return StepOutput(loss, metrics, grad_norm, int(tokens), int(loss_tokens))
+    return StepOutput(loss, metrics, grad_norm, int(tokens), int(computed_tokens), int(loss_tokens))
 
 
 def accumulate_gradients(

@@ -10,17 +10,17 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.data import DataConfig
 from raylm.data.sources.index import PieceSource
 from raylm.data.sources.raw_tables import build_raw_table
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import PiecePart
-from raylm.data.tokenization.report import make_table
-from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA, RowTokenizer
+from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
+from tests.given_data import build_table
 
 
 def user(text: str) -> dict[str, Any]:
@@ -100,20 +100,8 @@ def fill_cache(dataset: WindowedDataset) -> int:
 
 def make_token_table(tokens: Iterable[int]) -> TokenTable:
     """Returns a sequence for each number: 2 to 4 tokens with this id. Its digest is the number too."""
-    rows = []
-    for index, token in enumerate(tokens):
-        length = 2 + token % 3
-        head = {"file": 0, "index": index, "line": index + 1, "first": 0, "reason": "", "digest": token, "prompt": 0}
-        rows.append(
-            {
-                **head,
-                "length": length,
-                "loss_tokens": length,
-                "input_ids": [token] * length,
-                "loss_mask": [True] * length,
-            }
-        )
-    return make_table([pa.Table.from_pylist(rows, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]
+    sequences = ([token] * (2 + token % 3) for token in tokens)
+    return build_table({"input_ids": ids, "loss_mask": [True] * len(ids), "digest": ids[0]} for ids in sequences)
 
 
 def at_once(work: Callable[[], None], count: int = 4) -> None:

@@ -47,9 +47,9 @@ def _expected(folder: Path, prompt: str, completion: str) -> float:
 
 def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(tiny_model_dir: Path) -> None:
     scorer = _scorer(tiny_model_dir)
-    assert scorer._module.shares_prompts
+    assert scorer._shares_prefixes
     for shares in (True, False):
-        scorer._module.shares_prompts = shares
+        scorer._shares_prefixes = shares
         for line, question in zip(scorer.score_questions(TASK, QUESTIONS), QUESTIONS, strict=True):
             texts = zip(question.prompts, question.completions, strict=True)
             expected = [_expected(tiny_model_dir, *text) for text in texts]

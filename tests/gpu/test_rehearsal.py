@@ -226,12 +226,12 @@ def test_auto_trains_packed_rows_of_each_family(family: str, has_flash: bool, pr
     assert process.run(1, chosen_attention, family, has_flash) == [expected]
 
 
-def compare_shared_prompts(rank: int, world_size: int, attention: str, feature: str, option: str) -> None:
+def compare_prefix_trees(rank: int, world_size: int, attention: str, feature: str, option: str) -> None:
+    from tests.gpu.prefix_trees import check_random_trees
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.gpu.shared_prompts import assert_same_as_unshared
 
     with pretended_gpu(has_flash=True):
-        assert_same_as_unshared(feature, attention, GPU, option)
+        check_random_trees(feature, attention, GPU, option, num_trees=4)
 
 
 @pytest.mark.parametrize(
@@ -244,17 +244,17 @@ def compare_shared_prompts(rank: int, world_size: int, attention: str, feature: 
         ("segments", "sinks", ""),
     ],
 )
-def test_shared_prompts_change_no_output_or_gradient(attention: str, feature: str, option: str, process: Ranks) -> None:
-    process.run(1, compare_shared_prompts, attention, feature, option)
+def test_prefix_trees_change_no_output_or_gradient(attention: str, feature: str, option: str, process: Ranks) -> None:
+    process.run(1, compare_prefix_trees, attention, feature, option)
 
 
 def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
-    """Returns whether a model shares prompts if the causal mask of the kernel starts at the first key of a sequence."""
+    """Returns whether a model shares prefixes if the causal mask of the kernel starts at the first key of a sequence."""
     from unittest import mock
 
-    from raylm.objectives.module import try_shared_prompts, verify_model_outputs
+    from raylm.objectives.module import try_prefix_sharing, verify_model_outputs
+    from tests.gpu.prefix_trees import build_module
     from tests.gpu.pretended import GPU, pretended_gpu, varlen
-    from tests.gpu.shared_prompts import build_module
 
     def misaligned(query: Any, key: Any, value: Any, cu_seq_q: Any, cu_seq_k: Any, *more: int, **options: Any) -> Any:
         spans = zip(cu_seq_k.tolist(), cu_seq_q.diff().tolist(), strict=False)
@@ -264,34 +264,35 @@ def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
     with pretended_gpu(), mock.patch("torch.nn.attention.varlen.varlen_attn", misaligned):
         module = build_module("plain", "varlen", GPU)
         verify_model_outputs(module, "tiny", packing=True, precision="bf16")  # without sharing, the kernel is right
-        try_shared_prompts(module, "bf16")
-        return module.shares_prompts
+        try_prefix_sharing(module, "bf16")
+        return module.shares_prefixes
 
 
 def test_a_kernel_with_another_alignment_turns_sharing_off(process: Ranks) -> None:
     assert process.run(1, shares_with_misaligned_kernel) == [False]
 
 
-def waits_of_shared_prompts(rank: int, world_size: int, attention: str) -> list[Any]:
+def waits_of_prefix_trees(rank: int, world_size: int, attention: str) -> list[Any]:
     """Returns where the host waits for the GPU or for a copy in a forward and backward pass."""
+    from raylm.data.batching.batch import collate
     from raylm.utils.device import autocast
+    from tests.gpu.prefix_trees import build_module, make_sequences
     from tests.gpu.pretended import GPU, pretended_gpu, waits
-    from tests.gpu.shared_prompts import build_module, make_batch
 
     with pretended_gpu(has_flash=True):
         module = build_module("plain", attention, GPU)
-        module.shares_prompts = True
+        batch = collate(*make_sequences(), as_tree=True).to(GPU)
         waits.clear()
         with autocast("bf16", GPU):
-            states = module.compute_hidden_states(module.model, make_batch().to(GPU))
-        states.sum().backward()
+            loss = module(batch)
+        loss.backward()
     return [place.split(":")[0] for _, place in waits.elements()]
 
 
 @pytest.mark.parametrize(("attention", "expected"), [("varlen", []), ("flash_attention_2", ["masking_utils.py"])])
-def test_shared_prompts_add_no_wait(attention: str, expected: list[str], process: Ranks) -> None:
+def test_prefix_trees_add_no_wait(attention: str, expected: list[str], process: Ranks) -> None:
     """For flash attention, transformers always reads the positions once."""
-    assert process.run(1, waits_of_shared_prompts, attention) == [expected]
+    assert process.run(1, waits_of_prefix_trees, attention) == [expected]
 
 
 def first_program(rank: int, world_size: int) -> str:

@@ -14,7 +14,7 @@ import torch
 from raylm.errors import ModelError
 from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
-from tests.gpu.shared_prompts import assert_same_as_unshared
+from tests.gpu.prefix_trees import check_random_trees
 from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.tiny import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
@@ -106,11 +106,11 @@ def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
         *product(FLASH, ["plain", "window", "softcap"]),
     ],
 )
-def test_shared_prompts(attention: str, feature: str, option: str) -> None:
+def test_prefix_trees(attention: str, feature: str, option: str) -> None:
     if module := ATTENTIONS[attention].module:
         pytest.importorskip(module)
     torch.compiler.reset()  # otherwise, the cases together exceed the limit of compiled variants
-    assert_same_as_unshared(feature, attention, GPU, option)
+    check_random_trees(feature, attention, GPU, option, num_trees=10)
 
 
 @pytest.mark.parametrize("objective", ["dpo", "reward", "orpo"])

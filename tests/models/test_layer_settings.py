@@ -14,7 +14,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, VARLEN
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.load import load_model, load_model_config, select_attention
-from raylm.objectives.module import LossModule, try_shared_prompts
+from raylm.objectives.module import LossModule, try_prefix_sharing
 from tests.ranks import Ranks, train_rank
 from tests.training.support import Rows, make_config, run_in_process
 
@@ -54,8 +54,8 @@ def test_sharding_and_recomputation_do_not_change_the_steps(
 
 def test_layers_that_share_keys_also_share_prompts(published: Published) -> None:
     module = LossModule(load_model(ModelConfig(path=str(published("gemma4_e"))), torch.device("cpu")))
-    try_shared_prompts(module)
-    assert module.shares_prompts
+    try_prefix_sharing(module)
+    assert module.shares_prefixes
 
 
 @pytest.mark.parametrize(("global_head_dim", "expected"), [(256, VARLEN), (512, SEGMENTS)])

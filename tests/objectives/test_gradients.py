@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from raylm.objectives.gradients import GradientSketches, compare_sketches, make_probe_batches
+from raylm.objectives.gradients import ComputePath, GradientSketches, compare_sketches, make_probe_batches
 
 NAMES = ["layers.0.weight", "layers.1.weight", "layers.2.weight", "norm.weight"]
 GENERATOR = torch.Generator().manual_seed(0)
@@ -43,7 +43,7 @@ def test_a_gradient_near_zero_is_measured_against_those_of_other_blocks() -> Non
     assert compare_sketches(NAMES, _sketch(3, 0), _sketch(3, 0), _sketch(3, 0)).max().item() == 0
 
 
-@pytest.mark.parametrize(("max_tokens", "lengths"), [(4096, [38, 140, 76]), (64, [9, 34, 18])])
+@pytest.mark.parametrize(("max_tokens", "lengths"), [(4096, [23, 136, 52, 40]), (64, [5, 34, 13, 10])])
 def test_the_row_is_no_longer_than_those_of_the_run(max_tokens: int, lengths: list[int]) -> None:
-    [batch] = make_probe_batches(100, max_tokens, seed=0, packs_sequences=True)
+    [batch] = make_probe_batches(100, max_tokens, ComputePath(packs_sequences=True), seed=0)
     assert batch.seq_lengths.tolist() == lengths

@@ -20,9 +20,9 @@ from raylm.data.batching.batch import PackedBatch, RolloutInputs
 from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
-from raylm.objectives.shared_prefix import share_prompts
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
+from raylm.training.run_length import get_pass_options
 
 VOCABULARY = 6
 WIDTH = 5
@@ -170,6 +170,13 @@ def config_of(name: str, *overrides: str) -> TrainConfig:
     return load_config(TrainConfig, base, overrides)
 
 
+def build_batches(
+    table: pa.Table, config: TrainConfig, *, rank: int = 0, world_size: int = 1, shares_prefixes: bool = False
+) -> list[PackedBatch]:
+    options = get_pass_options(config, shares_prefixes=shares_prefixes, world_size=world_size)
+    return build_step_batches(table, 0, config, options, rank=rank)
+
+
 NAN = math.nan
 
 
@@ -183,9 +190,9 @@ NAN = math.nan
 )
 def test_weights_average_over_all_completions_of_a_step(name: str, expected: list[float]) -> None:
     table = make_round([[1, 0, 0], [1, 1, 1], [NAN, 1, 1]])
-    [batch] = build_step_batches(table, 0, config_of(name), rank=0, world_size=1)
+    [batch] = build_batches(table, config_of(name))
     assert batch.rollout_inputs is not None
-    assert batch.group_sizes == (3,)  # the others have no gradient
+    assert len(batch.rows) == 3  # the others have no gradient
     torch.testing.assert_close(batch.rollout_inputs.weights / batch.loss_tokens, torch.tensor(expected))
     assert batch.rollout_inputs.log_probs.tolist() == [-1, -2, -2, -3, -3, -3]
     assert batch.labels[batch.labels >= 0].tolist() == [100] * 6
@@ -196,7 +203,7 @@ def test_weights_average_over_all_completions_of_a_step(name: str, expected: lis
     [("dr_grpo", [2 / 3, -1 / 3, -1 / 3]), ("rloo", [1, -1 / 2, -1 / 2]), ("grpo", [1.1545, -0.5773, -0.5773])],
 )
 def test_a_replayed_generation_batch_has_the_advantages_of_the_new_objective(name: str, expected: list[float]) -> None:
-    [batch] = build_step_batches(make_round([[1, 0, 0]]), 0, config_of(name), rank=0, world_size=1)
+    [batch] = build_batches(make_round([[1, 0, 0]]), config_of(name))
     assert batch.rollout_inputs is not None
     assert batch.rollout_inputs.advantages[[0, 1, 3]].tolist() == pytest.approx(expected, abs=1e-4)
 
@@ -205,13 +212,10 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
     """The second one has another prompt, because an agent has shortened its history."""
     table = make_round([[1, 0, 0]])
     more = table.slice(2, 1).to_pylist()[0] | {"prompt_ids": [10, 11, 12], "weights_steps": [0, -1, 0]}
-    [batch] = build_step_batches(
+    [batch] = build_batches(
         pa.concat_tables([table, pa.Table.from_pylist([more], ROLLOUT_SCHEMA)]),
-        0,
         config_of("grpo"),
-        rank=0,
-        world_size=1,
-        shares_prompts=True,
+        shares_prefixes=True,
     )
     assert batch.rollout_inputs is not None
     assert batch.rollout_inputs.advantages[3:].tolist() == pytest.approx([-0.5773] * 5, abs=1e-4)
@@ -221,14 +225,14 @@ def test_a_conversation_of_two_sequences_weighs_as_much_as_one() -> None:
 
 def test_truncated_completions_can_be_masked() -> None:
     table = make_round([[1, 0, 0]], truncated=(0, 2))
-    [batch] = build_step_batches(table, 0, config_of("dapo"), rank=0, world_size=1)
+    [batch] = build_batches(table, config_of("dapo"))
     assert batch.rollout_inputs is not None
     torch.testing.assert_close(batch.rollout_inputs.weights / batch.loss_tokens, torch.full((3,), 1 / 3))
 
 
 def test_online_dpo_gets_the_best_and_the_worst_completion() -> None:
     table = make_round([[0.5, 0, 1], [1, 1, 1], [NAN, 0, 1]])
-    [batch] = build_step_batches(table, 0, config_of("online_dpo"), rank=0, world_size=1, shares_prompts=True)
+    [batch] = build_batches(table, config_of("online_dpo"), shares_prefixes=True)
     chosen = [ids.tolist() for ids in batch.input_ids[0].split(batch.seq_lengths.tolist())]
     first = [10, 11]
     last = [10, 11, 12, 13]
@@ -239,9 +243,7 @@ def test_online_dpo_gets_the_best_and_the_worst_completion() -> None:
 @pytest.mark.parametrize("world_size", [1, 2, 5])
 def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None:
     table = make_round([[1, 0, 0], [1, 0, 0], [0, 0, 1]])
-    ranks = [
-        build_step_batches(table, 0, config_of("grpo"), rank=rank, world_size=world_size) for rank in range(world_size)
-    ]
+    ranks = [build_batches(table, config_of("grpo"), rank=rank, world_size=world_size) for rank in range(world_size)]
     assert len({len(batches) for batches in ranks}) == 1
     assert sum(batch.loss_tokens for batches in ranks for batch in batches) == 18
     assert all(batch.num_tokens <= 3 * 16 for batches in ranks for batch in batches)
@@ -249,7 +251,7 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
 
 @pytest.mark.parametrize("name", ["grpo", "online_distill"])
 @pytest.mark.parametrize(
-    ("first_tokens", "shares_prompts", "expected"),
+    ("first_tokens", "shares_prefixes", "expected"),
     [
         ([5, 5, 5], False, [11, 12, 13]),
         ([5, 5, 5], True, [16]),
@@ -257,7 +259,7 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
     ],
 )
 def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
-    name: str, first_tokens: list[int], shares_prompts: bool, expected: list[int]
+    name: str, first_tokens: list[int], shares_prefixes: bool, expected: list[int]
 ) -> None:
     """Prompts of 10 tokens, completions of 1 to 3, and packed sequences of 16."""
     rows = [
@@ -266,20 +268,19 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
     ]
     config = config_of(name, *["objective.teacher=t"] * (name == "online_distill"))
     table = pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
-    batches = build_step_batches(table, 0, config, rank=0, world_size=1, shares_prompts=shares_prompts)
-    computed = [share_prompts(batch).batch if shares_prompts else batch for batch in batches]
-    assert sorted(batch.num_tokens for batch in computed) == expected
+    batches = build_batches(table, config, shares_prefixes=shares_prefixes)
+    assert sorted(batch.num_computed_tokens for batch in batches) == expected
 
 
-@pytest.mark.parametrize(("num_rollouts", "expected"), [(11, [11]), (12, [11, 1])])
-def test_repeated_prompts_fill_at_most_eight_rows(num_rollouts: int, expected: list[int]) -> None:
-    """Sequences of 44 + 1 tokens, and packed sequences of 64. All 12 would be only 56 computed tokens."""
+@pytest.mark.parametrize(("num_rollouts", "expected"), [(64, [64]), (65, [64, 1])])
+def test_equal_rollouts_are_limited_by_their_labels(num_rollouts: int, expected: list[int]) -> None:
+    """Sequences of 44 + 1 tokens, and packed sequences of 64. Any number of them are only 45 computed tokens."""
     one_token = {"completion_ids": [100], "log_probs": [-1.0], "weights_steps": [0]}
     first = make_round([[1, 0]]).to_pylist()[0] | one_token | {"prompt_ids": [5] * 44}
     rows = [first | {"sample": sample, "reward": float(sample == 0)} for sample in range(num_rollouts)]
     config = config_of("grpo", "data.max_seq_len=64")
     table = pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
-    batches = build_step_batches(table, 0, config, rank=0, world_size=1, shares_prompts=True)
+    batches = build_batches(table, config, shares_prefixes=True)
     assert [len(batch.seq_lengths) for batch in batches] == expected
 
 
@@ -288,12 +289,12 @@ def test_distillation_skips_failed_conversations_but_not_failed_rewards() -> Non
         row | {"status": "failed", "agent_failed": row["sample"] == 1} for row in make_round([[NAN] * 3]).to_pylist()
     ]
     config = config_of("online_distill", "objective.teacher=t")
-    [batch] = build_step_batches(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), 0, config, rank=0, world_size=1)
+    [batch] = build_batches(pa.Table.from_pylist(rows, ROLLOUT_SCHEMA), config)
     assert batch.seq_lengths.tolist() == [3, 5]
 
 
 def test_a_step_without_differences_has_no_labels() -> None:
-    [batch] = build_step_batches(make_round([[1, 1, 1]]), 0, config_of("grpo"), rank=0, world_size=1)
+    [batch] = build_batches(make_round([[1, 1, 1]]), config_of("grpo"))
     assert batch.loss_tokens == 0
     policy = TinyPolicy(0)
     result = make_objective(config_of("grpo"))(policy, policy.states[:1], replace(batch))

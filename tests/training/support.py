@@ -30,7 +30,7 @@ from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import train_worker
-from tests.given_data import GivenData
+from tests.given_data import GivenData, build_table
 
 CPU = torch.device("cpu")
 ONE_PASS = "training.micro_batch_size=4"
@@ -39,12 +39,12 @@ ONE_PASS = "training.micro_batch_size=4"
 
 def find_sequences(order: BatchOrder, step: int, position: int, size: int = 1) -> tuple[int, np.ndarray]:
     """Returns the epoch and the sequences of a part of a step, in a run with one window."""
-    batch = StepReader(cast(TokenTable, None), order).get_batch(step, position, size)
-    return batch.epoch, batch.rows
+    found = StepReader(cast(TokenTable, None), order).get_step(step)
+    return found.epoch, found.rows[found.packed_sizes[:position].sum() : found.packed_sizes[: position + size].sum()]
 
 
 class Rows:
-    """Random tokenized rows, and their micro-batches in the form in which Ray Data delivers them."""
+    """Random tokenized rows."""
 
     def __init__(self, count: int = 24, vocabulary: int = 200, seed: int = 0) -> None:
         rng = np.random.default_rng(seed)
@@ -52,14 +52,12 @@ class Rows:
         self.masks = [np.arange(len(ids)) >= rng.integers(1, len(ids)) for ids in self.ids]
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
 
-    def stream(
-        self, plan: BatchOrder, micro: int, *, start: int = 0, rank: int = 0, world: int = 1
-    ) -> Iterable[PackedBatch]:
-        """Yields the micro-batches of one rank, from step `start` on."""
+    def stream(self, plan: BatchOrder, micro: int, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
+        """Yields the micro-batches of one rank, as the data packs them."""
         per_step = math.ceil(plan.global_batch_size / micro)
-        for step in range(start, plan.num_steps):
+        for step in range(plan.num_steps):
             for number in range(per_step):
-                if ((step - start) * per_step + number) % world == rank:
+                if (step * per_step + number) % world == rank:
                     size = min(micro, plan.global_batch_size - number * micro)
                     epoch, sequences = find_sequences(plan, step, number * micro, size)
                     yield replace(self.batch(sequences), step=step, eval_set=epoch)
@@ -69,9 +67,10 @@ class Rows:
         chosen = list(rows)
         return collate([self.ids[row] for row in chosen], [self.masks[row] for row in chosen])
 
-    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
-        """Nothing: these rows need no reference log-probabilities."""
-        return ()
+    def to_table(self) -> TokenTable:
+        """Returns the rows as a worker gets them."""
+        rows = zip(self.ids, self.masks, strict=True)
+        return build_table({"input_ids": ids, "loss_mask": mask} for ids, mask in rows)
 
 
 class PairRows(Rows):
@@ -93,15 +92,15 @@ class PairRows(Rows):
         sequences = [side for row in chosen for side in self.sides[row]]
         batch = collate([ids for ids, _ in sequences], [mask for _, mask in sequences])
         margins = torch.from_numpy(self.margins[np.array(chosen, int)])
-        return replace(
-            batch, digests=np.array(chosen, np.uint64), margins_or_labels=margins, group_sizes=(2,) * len(chosen)
-        )
+        return replace(batch, digests=np.array(chosen, np.uint64), margins_or_labels=margins)
 
-    def missing(self, known: np.ndarray, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
-        """The rows of a rank whose digests are not known, three at a time."""
-        rows = sorted(set(range(len(self.sides))) - set(known.tolist()))
-        groups = [rows[start : start + 3] for start in range(0, len(rows), 3)]
-        return [self.batch(group) for group in groups[rank::world]]
+    def to_table(self) -> TokenTable:
+        """See Rows."""
+        rows = []
+        for sides, margin in zip(self.sides, self.margins, strict=True):
+            ids, mask = map(np.concatenate, zip(*sides, strict=True))
+            rows.append({"input_ids": ids, "loss_mask": mask, "first": len(sides[0][0]), "value": margin})
+        return build_table(rows)
 
 
 def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
@@ -156,18 +155,17 @@ def run_in_process(
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / MARKER).touch()
 
-    def train() -> Iterable[PackedBatch]:
-        for micro_batch in rows.stream(plan, config.training.micro_batch_size, start=start):
-            if stop_after is not None and micro_batch.step == stop_after:
-                raise Killed
-            yield micro_batch
+    def on_read(step: int) -> None:
+        assert step >= start
+        if step == stop_after:
+            raise Killed
 
     stored = (Cache(str(run.reference), "model"),)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from, reference_caches=stored)
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
-        data = GivenData(train, evaluation, rows.missing, rollouts)
+        data = GivenData(rows.to_table(), plan, evaluation=evaluation, on_read=on_read, rollouts=rollouts)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
             result = train_worker(

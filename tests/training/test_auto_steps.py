@@ -13,7 +13,7 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.auto_steps import EpochSize, choose_steps, describe_choice, measure_epoch
 from raylm.training.pins import pin_defaults
-from raylm.training.run_length import plan_order, warn_about_idle_workers
+from raylm.training.run_length import get_pass_options, plan_order, warn_about_idle_workers
 from tests.data.support import make_token_table
 
 BANKING = EpochSize(632, 632 * 50)
@@ -123,7 +123,9 @@ def test_a_micro_batch_ends_with_its_step(size: int, expected: list[list[int]]) 
     )
     table = make_token_table(range(6))
     reader = StepReader(table, plan_order(config, table.lengths, None))
-    assert [batch.rows.tolist() for batch in reader.iter_batches(size)] == expected
+    options = get_pass_options(config, shares_prefixes=True, world_size=1)
+    passes = [step.rows[planned.members] for step in reader.iter_steps() for planned in step.plan_passes(size, options)]
+    assert [rows.tolist() for rows in passes] == expected
     assert config.micro_batches_per_step == len(expected) / 2
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.reader import BatchIndices, StepReader
+from raylm.data.batching.reader import StepReader, StepRows
 from raylm.data.tokenization.table import gather_sequences
 from raylm.runs.run_dir import RunDir
 from raylm.training.datasets import PreparedData, make_reference_caches, prepare_data
@@ -20,8 +20,8 @@ from tests.tiny import build_tiny_model
 from tests.training.support import make_config
 
 
-def _rows(batches: Iterable[BatchIndices]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
-    """Returns step, epoch and sequences of each micro-batch."""
+def _rows(batches: Iterable[StepRows]) -> list[tuple[int, int, list[tuple[int, ...]]]]:
+    """Returns step, epoch and sequences of each step."""
     return [
         (batch.step, batch.epoch, [tuple(ids.tolist()) for ids in gather_sequences(batch.table, batch.rows).input_ids])
         for batch in batches
@@ -35,7 +35,7 @@ def prepare(config: TrainConfig, folder: Path) -> PreparedData:
 def _evaluated(data: PreparedData) -> list[tuple[int, int, list[tuple[int, ...]]]]:
     assert data.evaluation
     table, plan = data.evaluation
-    return _rows(StepReader(table, plan).iter_batches(1))
+    return _rows(StepReader(table, plan).iter_steps())
 
 
 def test_evaluation_data_are_kept_by_set(
@@ -92,19 +92,20 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     store = prepare(config, tmp_path).table
     plan = plan_order(config, store.lengths, store.weights)
     found: dict[int, float] = {}
-    for batch in StepReader(store, plan).iter_batches(2):
+    for batch in StepReader(store, plan).iter_steps():
         pairs_of_batch = gather_sequences(store, batch.rows)
         assert (
             len(pairs_of_batch.input_ids)
             == 2 * len(pairs_of_batch.digests)
             == 2 * len(pairs_of_batch.margins_or_labels)
         )
-        assert sum(map(len, pairs_of_batch.input_ids)) <= 2 * config.packed_length
+        assert sum(map(len, pairs_of_batch.input_ids)) <= 4 * config.packed_length
         found |= dict(zip(pairs_of_batch.digests.tolist(), pairs_of_batch.margins_or_labels.tolist(), strict=True))
     assert 8 <= len(found) < 40
-    assert {int(value) for value in found.values()} == set(store.rows[plan.epochs[0].get_sequences(0, 8)].tolist())
+    trained = plan.epochs[0].sequences[: plan.epochs[0].offsets[8]]
+    assert {int(value) for value in found.values()} == set(store.rows[trained].tolist())
     known = np.array(sorted(found)[:3], np.uint64)
-    batches = StepReader(store, plan).iter_missing_batches(known, packed_length=config.packed_length)
+    batches = StepReader(store, plan).iter_missing_rows(known, packed_length=config.packed_length, batch_size=2)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
     own, shared = make_reference_caches(config, RunDir(tmp_path))

@@ -130,15 +130,15 @@ def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(start: Start, 
     feeder._publish = lambda _job, epoch, number: planner.prepare(epoch, number)  # without the object store
     reader = StepReader(data.table, data.order, lambda epoch, number: feeder.get([None], epoch, number)[0])
     away = (tmp_path / "rows.jsonl").rename(tmp_path / "away")
-    reader.get_batch(0, 0, 1)
+    reader.get_step(0)
     (read_ahead,) = reader._next.values()
     assert isinstance(read_ahead.exception(), DataError)
     if is_back:
         away.rename(tmp_path / "rows.jsonl")
-        assert len(reader.get_batch(20, 0, 1).rows)
+        assert len(reader.get_step(20).rows)
     else:
         with pytest.raises(DataError, match=r"rows\.jsonl:1-200: cannot be read"):
-            reader.get_batch(20, 0, 1)
+            reader.get_step(20)
     reader._thread.shutdown()
 
 

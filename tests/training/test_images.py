@@ -21,10 +21,12 @@ from raylm.data.batching.prefetch import BatchReader
 from raylm.data.sources.raw_tables import read_files
 from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.data.tokenization.table import TokenTable
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.models.load import load_model
-from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
+from raylm.objectives.module import LossModule, verify_model_outputs
+from tests.given_data import build_table
 from tests.published import Published
 from tests.ranks import Ranks, train_rank
 from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
@@ -62,6 +64,13 @@ class PictureRows(Rows):
         images = [image for row in chosen for image in self.images[row]]
         return replace(super().batch(chosen), images=open_reader(self._model).load_pixels(images))
 
+    def to_table(self) -> TokenTable:
+        """See Rows."""
+        rows = zip(self.ids, self.masks, self.images, strict=True)
+        return build_table(
+            {"input_ids": ids, "loss_mask": mask, "images": images or None} for ids, mask, images in rows
+        )
+
 
 @pytest.fixture(scope="module")
 def rows(vision_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> PictureRows:
@@ -83,15 +92,15 @@ def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows,
         assert (module.compute_hidden_states(module.model, black) - packed).abs().max() > 0.1
 
 
-def test_completions_for_the_same_images(vision_model_dir: Path, rows: PictureRows) -> None:
-    """The common prompt of a preference pair is computed only once, but not if it has images."""
-    module = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()
-    pair = replace(rows.batch([0, 0]), group_sizes=(2,))
-    with torch.no_grad():
-        expected = module.compute_hidden_states(module.model, pair)
-        try_shared_prompts(module)
-        assert module.shares_prompts
-        torch.testing.assert_close(module.compute_hidden_states(module.model, pair), expected)
+def test_only_steps_without_images_share_prefixes(vision_model_dir: Path, rows: PictureRows, tmp_path: Path) -> None:
+    """Different images have the same tokens. The last four rows have none."""
+    settings = ("data.packing=false", "data.shuffle=false", "training.num_epochs=1")
+    shared, plain = (
+        run_in_process(make_config(vision_model_dir, tmp_path / name, *settings, f"model.attention={name}"), rows)
+        for name in ("segments", "eager")
+    )
+    assert [line["train/computed_tokens"] < line["train/tokens"] for line in shared] == [False] * 4 + [True]
+    assert [line["train/loss"] for line in shared] == pytest.approx([line["train/loss"] for line in plain], rel=1e-4)
 
 
 def test_a_resumed_run_is_equal_bit_for_bit(vision_model_dir: Path, rows: PictureRows, tmp_path: Path) -> None:

@@ -291,7 +291,7 @@ def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_b
     data = WorkerData(prepared.table, prepared.order)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.rollouts.engine.start_engines", lambda *_, **__: [])
-        data.start_collector(Run(job, None))._steps.get_batch(8, 0, 2)
+        data.start_collector(Run(job, None))._steps.get_step(8)
     assert [data.find_window_start(Run(job, None, step=step))[0] for step in (3, 4, 5, 6)] == [0, 0, 0, 1]
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.packing import join_sequences
+from raylm.data.prefix_tree import PrefixTree, build_prefix_tree
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import ROW_ORIGIN
 
@@ -57,9 +58,8 @@ class PackedBatch:
     (data/formats/preference_pairs.py)."""
     margins_or_labels: Tensor = field(default_factory=lambda: torch.zeros(0))
     """Preferences: (pairs,) fp32, the margin of each pair. KTO: the label of each row, 1 or -1. Otherwise empty."""
-    group_sizes: tuple[int, ...] = ()
-    """Preferences, online RL and log-likelihood tasks: numbers of consecutive sequences with the same prompt, which is
-    computed once (objectives/shared_prefix.py). Empty if unknown."""
+    tree: PrefixTree | None = None
+    """Set if the decoder computes shared prefixes only once. All other fields still have the complete sequences."""
     rollout_inputs: RolloutInputs | None = None
     """Policy gradients: log-probabilities, advantages and weights of the labels."""
     images: dict[str, Tensor] = field(default_factory=dict)
@@ -67,13 +67,16 @@ class PackedBatch:
     group: "ProcessGroup | None" = None
     """Sequence parallelism: process group of the ranks among which the tokens are split
     (training/strategies/sequence_parallel.py). seq_lengths are those of the full batch."""
-    host_input_ids: np.ndarray | None = None
-    """A batch with groups after `to` a GPU: (tokens,) the input_ids, which the host can read without waiting."""
 
     @property
     def num_tokens(self) -> int:
         """Number of tokens in all sequences."""
         return self.input_ids.shape[1]
+
+    @property
+    def num_computed_tokens(self) -> int:
+        """Number of tokens that go through the decoder."""
+        return len(self.tree.computed) if self.tree else self.num_tokens
 
     @property
     def num_pairs(self) -> int:
@@ -82,10 +85,7 @@ class PackedBatch:
 
     def to(self, device: torch.device) -> "PackedBatch":
         """Copies the batch to a device, except seq_lengths."""
-        batch = self._copy(lambda tensor: tensor.to(device, non_blocking=True))
-        if self.group_sizes and self.input_ids.is_cpu and not batch.input_ids.is_cpu:
-            return replace(batch, host_input_ids=self.input_ids.numpy()[0])
-        return batch
+        return self._copy(lambda tensor: tensor.to(device, non_blocking=True))
 
     def pin_memory(self) -> "PackedBatch":
         """Copies the batch to page-locked memory. The host does not wait for copies from there to a GPU."""
@@ -107,8 +107,11 @@ class PackedBatch:
         )
 
 
-def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> PackedBatch:
-    """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss."""
+def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray], *, as_tree: bool = False) -> PackedBatch:
+    """Creates a batch from sequences, each (n,), and their masks, which are True for tokens with loss.
+
+    as_tree: whether to compute shared prefixes once. The model must support it (`LossModule.shares_prefixes`).
+    """
     # NumPy computes all values. Operations of PyTorch on such small tensors would halve the speed of reading.
     ids, labels, lengths = (column.astype(np.int64) for column in join_sequences(input_ids, loss_masks).values())
     positions = np.arange(len(ids)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
@@ -118,6 +121,7 @@ def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -
         labels=torch.from_numpy(labels),
         seq_lengths=torch.from_numpy(lengths),
         loss_tokens=int(np.count_nonzero(labels != IGNORE_INDEX)),
+        tree=build_prefix_tree(input_ids) if as_tree else None,
     )
 
 
@@ -134,24 +138,26 @@ def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
         position_ids=torch.cat([batch.position_ids, others.position_ids], dim=-1),
         labels=torch.cat([batch.labels, others.labels]),
         seq_lengths=torch.cat([batch.seq_lengths, others.seq_lengths]),
-        group_sizes=(),
+        tree=None,
         images=others.images,
     )
 
 
 def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
-    """Removes the second sequence of each row from a batch with two sequences per row."""
+    """Removes the second sequence of each row from a batch on the CPU with two sequences per row."""
     if not batch.num_pairs:
         return batch
     lengths = batch.seq_lengths
     is_first = torch.arange(len(lengths)) % 2 == 0
-    is_kept = is_first.repeat_interleave(lengths).to(batch.input_ids.device)
+    is_kept = is_first.repeat_interleave(lengths)
+    sequences = [ids.numpy() for ids in batch.input_ids[0].split(lengths.tolist())]
+    tree = build_prefix_tree(sequences[::2]) if batch.tree else None
     return replace(
         batch,
         input_ids=batch.input_ids[:, is_kept],
         position_ids=batch.position_ids[:, is_kept],
         labels=batch.labels[is_kept],
         seq_lengths=lengths[is_first],
-        group_sizes=(),
+        tree=tree,
         loss_tokens=int((batch.labels[is_kept] != IGNORE_INDEX).sum()),
     )

@@ -4,11 +4,15 @@ A packed sequence contains complete sequences, and attention never crosses a bou
 plan depends only on (lengths, seed, epoch): tokens are read when they are needed, and any position of any epoch can be
 read directly. The cost is a sort per group and a little unused space. Concatenating and splitting would fill every
 packed sequence but cut conversations.
+
+Some chat templates turn a conversation into one sequence per turn. These are packed as one unit, so that they land in
+the same step and can share their history. The plan is the same for a model that can't share: its workers just need more
+passes (passes.py).
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from math import ceil
 
@@ -37,12 +41,6 @@ class EpochPlan:
         """Number of packed sequences in the epoch."""
         return len(self.offsets) - 1
 
-    def get_sequences(self, first: int, count: int) -> np.ndarray:
-        """Returns the indices of the sequences in `count` packed sequences. Those after the end of the epoch are
-        empty."""
-        start, end = np.minimum([first, first + count], self.num_packed_sequences)
-        return self.sequences[self.offsets[start] : self.offsets[end]]
-
 
 def plan_epoch(
     lengths: np.ndarray,
@@ -56,19 +54,39 @@ def plan_epoch(
 ) -> EpochPlan:
     """Plans the packed sequences of an epoch. Each sequence is used once, or as often as its weight says.
 
-    lengths: (n,) tokens of each sequence, between 1 and max_seq_len. The result depends only on the arguments.
+    lengths: (n,) see `TokenTable.unit_lengths`. A unit longer than max_seq_len is a packed sequence of its own.
+    The result depends only on the arguments.
     """
     rng = np.random.default_rng([seed, epoch])
-    members = np.arange(len(lengths)) if weights is None else _repeat_by_weight(weights, seed, epoch)
-    order = rng.permutation(members) if shuffle else members
-    if not packing:
-        return EpochPlan(order.astype(np.int64), np.arange(len(order) + 1, dtype=np.int64))
+    starts = np.flatnonzero(lengths)
+    units = np.arange(len(starts))
+    if weights is not None:
+        units = _repeat_by_weight(replace(weights, sources=weights.sources[starts]), seed, epoch)
+    order = rng.permutation(units) if shuffle else units
+    plan = EpochPlan(order, np.arange(len(order) + 1))
+    if packing:
+        plan = _pack_in_groups(order, lengths[starts], max_seq_len, rng if shuffle else None)
+    return _expand_units(plan, np.append(starts, len(lengths)))
+
+
+def _expand_units(plan: EpochPlan, boundaries: np.ndarray) -> EpochPlan:
+    """Turns a plan of units into a plan of sequences. Unit u has the sequences boundaries[u]:boundaries[u + 1]."""
+    sizes = np.diff(boundaries)[plan.sequences]
+    offsets = np.append(0, sizes.cumsum())
+    sequences = np.arange(offsets[-1]) + np.repeat(boundaries[plan.sequences] - offsets[:-1], sizes)
+    return EpochPlan(sequences, offsets[plan.offsets])
+
+
+def _pack_in_groups(
+    order: np.ndarray, lengths: np.ndarray, max_seq_len: int, rng: np.random.Generator | None
+) -> EpochPlan:
+    """Packs PACKED_TOGETHER units at a time. rng: shuffles each group's packed sequences."""
     sequences = [np.zeros(0, np.int64)]
     sizes = [np.zeros(1, np.int64)]
     for start in range(0, len(order), PACKED_TOGETHER):
         group = order[start : start + PACKED_TOGETHER]
         packed = pack_best_fit(lengths[group], max_seq_len)
-        bin_order = rng.permutation(len(packed)) if shuffle else range(len(packed))
+        bin_order = rng.permutation(len(packed)) if rng else range(len(packed))
         bins = [packed[index] for index in bin_order]
         sizes.append(np.fromiter(map(len, bins), np.int64, len(bins)))
         sequences.append(group[np.fromiter(chain.from_iterable(bins), np.int64, len(group))])
@@ -97,7 +115,7 @@ def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarr
 def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
     """Packs sequences with best-fit decreasing: the longest first, each into the fullest bin with enough space.
 
-    Returns the indices of the sequences in each bin, in ascending order.
+    Returns the indices of the sequences in each bin, in ascending order. A longer sequence gets a bin to itself.
     """
     bins: list[list[int]] = []
     free_space: list[tuple[int, int]] = []  # (free tokens, index of the bin), sorted

@@ -6,7 +6,7 @@ spent in Pillow and NumPy, where threads run in parallel.
 
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import cached_property
@@ -18,7 +18,8 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.data.batching.reader import BatchIndices
+from raylm.data.batching.passes import Pass
+from raylm.data.batching.reader import StepRows
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from raylm.models.folder import resolve_model_folder
@@ -27,8 +28,11 @@ if TYPE_CHECKING:
     from transformers import ProcessorMixin
 
 THREADS = 4
-"""Number of threads of a worker, and of micro-batches that are read ahead."""
+"""Number of threads of a worker, and the minimum number of micro-batches that are read ahead."""
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
+
+PlanPasses = Callable[[StepRows], Sequence[Pass]]
+"""Returns one rank's forward passes in a step."""
 
 
 class BatchReader:
@@ -39,38 +43,37 @@ class BatchReader:
         self._model_config = model_config
         self._tokens_lock = threading.Lock()
 
-    def read(self, batches: Iterable[BatchIndices]) -> Iterator[PackedBatch]:
-        """Yields the batches, in order. Raises a DataError of `batches` only after all batches before it."""
-        pending: deque[Future[PackedBatch]] = deque()
-        for future in self._submit(batches):
-            pending.append(future)
-            if len(pending) > THREADS:
-                yield pending.popleft().result()
+    def read(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[list[PackedBatch]]:
+        """Yields each step's micro-batches, in order. Raises a step's DataError only after all earlier steps."""
+        pending: deque[list[Future[PackedBatch]]] = deque()
+        for futures in self._submit(steps, plan):
+            pending.append(futures)
+            while sum(map(len, pending)) - len(pending[0]) >= THREADS:
+                yield [future.result() for future in pending.popleft()]
         while pending:
-            yield pending.popleft().result()
+            yield [future.result() for future in pending.popleft()]
 
-    def _submit(self, batches: Iterable[BatchIndices]) -> Iterator[Future[PackedBatch]]:
+    def _submit(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[list[Future[PackedBatch]]]:
         try:
-            for batch in batches:
-                yield self._threads.submit(self._read, batch)
+            for step in steps:
+                yield [self._threads.submit(self._read, step, planned) for planned in plan(step)]
         except DataError as error:
             failed: Future[PackedBatch] = Future()
             failed.set_exception(error)
-            yield failed
+            yield [failed]
 
-    def _read(self, indices: BatchIndices) -> PackedBatch:
+    def _read(self, step: StepRows, planned: Pass) -> PackedBatch:
         # Arrow releases the GIL for each sequence. Threads that pass it back and forth need four times the CPU time.
         with self._tokens_lock:
-            sequences = gather_sequences(indices.table, indices.rows)
-            tokens = collate(sequences.input_ids, sequences.loss_masks)
+            sequences = gather_sequences(step.table, step.rows[planned.members])
+            tokens = collate(sequences.input_ids, sequences.loss_masks, as_tree=planned.is_tree)
         batch = replace(
             tokens,
-            step=indices.step,
-            eval_set=indices.epoch,
+            step=step.step,
+            eval_set=step.epoch,
             rows=sequences.rows,
             digests=sequences.digests,
             margins_or_labels=torch.from_numpy(sequences.margins_or_labels),
-            group_sizes=(2,) * len(sequences.margins_or_labels),
             images=self.load_pixels(sequences.images),
         )
         return batch.pin_memory() if torch.cuda.is_available() else batch

@@ -1,7 +1,4 @@
-"""The micro-batches of a run. Each worker reads its own from the windows in Ray's object store, from any step on.
-
-Micro-batches are distributed to the workers in turn. So global batch k is the same for any number of workers.
-"""
+"""The rows of each step. Every worker reads them from the windows in Ray's object store, from any step on."""
 
 import math
 import threading
@@ -14,26 +11,35 @@ from typing import NamedTuple
 import numpy as np
 
 from raylm.data.batching.packing import pack_best_fit
+from raylm.data.batching.passes import Pass, PassOptions, plan_passes
 from raylm.data.batching.sampler import BatchOrder, Window, WindowStart
-from raylm.data.tokenization.table import TokenTable, join_tables
+from raylm.data.tokenization.table import TokenTable, gather_examples, join_tables
 from raylm.errors import DataError
 
 FetchWindow = Callable[[int, int], Window]
 """Returns a window by its epoch and its number. Raises DataError."""
 
 
-class BatchIndices(NamedTuple):
-    """The stored rows of a forward pass. `gather_sequences` returns their tokens.
+class StepRows(NamedTuple):
+    """The stored rows of a step, on all ranks. `gather_sequences` returns their tokens.
 
     rows: (n,) indices in the table.
+    packed_sizes: (packed sequences,) the number of consecutive rows in each packed sequence.
     step: counted from 0.
     epoch: index of the epoch, or of the evaluation set.
     """
 
     table: TokenTable
     rows: np.ndarray
+    packed_sizes: np.ndarray
     step: int = 0
     epoch: int = 0
+
+    def plan_passes(self, micro_batch_size: int, options: PassOptions) -> list[Pass]:
+        """Returns all ranks' forward passes. Their members are indices into `rows`."""
+        starts = self.packed_sizes.cumsum() - self.packed_sizes
+        groups = np.split(np.arange(len(self.rows)), starts[micro_batch_size::micro_batch_size])
+        return plan_passes(gather_examples(self.table, self.rows), groups, options)
 
 
 class _PlacedWindow(NamedTuple):
@@ -43,10 +49,12 @@ class _PlacedWindow(NamedTuple):
     start: WindowStart
     end: WindowStart
 
-    def get_sequences(self, first: int, stop: int) -> np.ndarray:
-        """Returns the indices of its sequences in the packed sequences of the run from `first` up to `stop`."""
-        first = max(first, self.start.position)
-        return self.window.plan.get_sequences(first - self.start.position, max(0, stop - first))
+    def get_rows(self, first: int, stop: int) -> StepRows:
+        """Returns its part of the run's packed sequences from `first` up to `stop`."""
+        plan = self.window.plan
+        start = self.start.position
+        offsets = plan.offsets[min(max(0, first - start), plan.num_packed_sequences) : stop - start + 1]
+        return StepRows(self.window.table, plan.sequences[offsets[0] : offsets[-1]], np.diff(offsets))
 
 
 class StepReader:
@@ -82,44 +90,43 @@ class StepReader:
         """Returns all sequences of the window in which a step begins. Raises DataError."""
         return self._find_windows(step)[0].window.table
 
-    def get_batch(self, step: int, position: int, size: int) -> BatchIndices:
-        """Returns a part of a global batch. Raises DataError if any window of the step cannot be used.
-
-        step: counted from 0.
-        position: index of the first packed sequence in the global batch.
-        size: number of packed sequences. Those after the end of the epoch are empty.
-        """
+    def get_step(self, step: int) -> StepRows:
+        """Returns a step's rows. step: counted from 0. Raises DataError if one of its windows can't be used."""
         windows = self._find_windows(step)
-        first = step * self.order.global_batch_size + position
-        parts = [(placed.window.table, placed.get_sequences(first, first + size)) for placed in windows]
-        parts = [(table, rows) for table, rows in parts if len(rows)] or parts[:1]
-        table, rows = parts[0]
+        first = step * self.order.global_batch_size
+        parts = [placed.get_rows(first, first + self.order.global_batch_size) for placed in windows]
+        parts = [part for part in parts if len(part.rows)] or parts[:1]
+        table = parts[0].table
+        rows = parts[0].rows
         if len(parts) > 1:
-            table = join_tables([table.take(rows) for table, rows in parts])
+            table = join_tables([part.table.take(part.rows) for part in parts])
             rows = np.arange(len(table.lengths))
-        return BatchIndices(table, rows, step, windows[0].start.epoch)
+        packed_sizes = np.concatenate([part.packed_sizes for part in parts])
+        return StepRows(table, rows, packed_sizes, step, windows[0].start.epoch)
 
-    def iter_batches(self, size: int, *, start_step: int = 0) -> Iterator[BatchIndices]:
-        """Yields all micro-batches from `start_step` on. size: maximum number of packed sequences in each."""
-        for step in range(start_step, self.order.num_steps):
-            for position in range(0, self.order.global_batch_size, size):
-                yield self.get_batch(step, position, min(size, self.order.global_batch_size - position))
+    def iter_steps(self, start_step: int = 0) -> Iterator[StepRows]:
+        """Yields all steps from `start_step` on."""
+        return map(self.get_step, range(start_step, self.order.num_steps))
 
-    def iter_missing_batches(self, known_digests: np.ndarray, *, packed_length: int) -> Iterator[BatchIndices]:
-        """Yields the rows that the run uses, packed and without duplicates. Skips rows whose digest is in
-        `known_digests`."""
+    def iter_missing_rows(
+        self, known_digests: np.ndarray, *, packed_length: int, batch_size: int
+    ) -> Iterator[StepRows]:
+        """Yields the rows that the run uses, without duplicates, `batch_size` packed sequences at a time. Skips rows
+        whose digest is in `known_digests`."""
         start = self._starts[0]
         stop = self.order.num_steps * self.order.global_batch_size
         first_epoch_has_all = (self._table.weights.by_source >= 1).all()
         while start.position < stop and not (start.epoch and first_epoch_has_all):
             placed = self._load(start)
             table = placed.window.table
-            rows = np.unique(placed.get_sequences(0, stop))
+            rows = np.unique(placed.get_rows(0, stop).rows)
             rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
             rows = rows[~np.isin(table.digests[rows], known_digests)]
             known_digests = np.concatenate([known_digests, table.digests[rows]])
-            for members in pack_best_fit(table.lengths[rows], packed_length):
-                yield BatchIndices(table, rows[members])
+            packed = pack_best_fit(table.lengths[rows], packed_length)
+            for first in range(0, len(packed), batch_size):
+                batch = packed[first : first + batch_size]
+                yield StepRows(table, rows[np.concatenate(batch)], np.array([len(members) for members in batch]))
             start = placed.end
 
     def _find_windows(self, step: int) -> list[_PlacedWindow]:

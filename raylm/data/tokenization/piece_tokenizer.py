@@ -21,7 +21,7 @@ from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer,
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENS_VERSION = 34
+TOKENS_VERSION = 35
 """Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
 
 

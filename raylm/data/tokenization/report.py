@@ -39,7 +39,7 @@ _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
 CONTENT_COLUMNS = ["file", "index", "line", "omitted", "content_columns"]
 """The columns of HEAD_SCHEMA that reveal unused content."""
-_STORED_HEAD = ("file", "index", "line", "whole", "first", "value")
+_STORED_HEAD = ("file", "index", "line", "whole", "first", "value", "loss_tokens")
 """The columns of HEAD_SCHEMA that `TokenTable.stored` keeps."""
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
@@ -308,6 +308,7 @@ def make_table(
     source_of_file = np.array([file.source for file in files], np.int32)
     table = TokenTable(
         lengths=lengths,
+        unit_lengths=np.asarray(pc.coalesce(rows["unit_length"], rows["length"]))[is_used],
         rows=np.cumsum(is_new_row) - 1,
         digests=digests,
         prompts=prompt_digests,

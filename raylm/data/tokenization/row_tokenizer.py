@@ -17,6 +17,7 @@ from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
+from raylm.data.prefix_tree import count_tree_tokens
 from raylm.data.schema import IGNORE_INDEX, RowProblem, UnusedRow, as_row_problem
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import parse_text
@@ -34,6 +35,7 @@ HEAD_SCHEMA = pa.schema(
         ("index", pa.int64()),
         ("line", pa.int64()),
         ("length", pa.int32()),
+        ("unit_length", pa.int32()),
         ("loss_tokens", pa.int32()),
         ("dropped_tokens", pa.int32()),
         ("digest", pa.uint64()),
@@ -52,6 +54,7 @@ HEAD_SCHEMA = pa.schema(
 """Columns of a tokenized sequence without its tokens.
 
 length: number of tokens, also of a row that is too long and has no tokens here.
+unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's packed on its own.
 digest: equal for equal tokens.
 prompt, whole: see SplitHashes.
 kind, value: see RowConversations.
@@ -84,11 +87,13 @@ class _TokenizedRow:
 
     omitted: parts of the row that are not trained.
     first_length: length of the first of two sequences that are stored as one; 0 for single sequences.
+    has_split_turns: whether the sequences are turns of one conversation, rather than pieces of a long text.
     """
 
     sequences: list[TokenSequence]
     omitted: list[str]
     first_length: int = 0
+    has_split_turns: bool = False
     hashes: SplitHashes = field(default_factory=SplitHashes)
 
 
@@ -236,7 +241,7 @@ class RowTokenizer:
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
             omitted.append("control tokens in texts, which stay text unless data.allow_special_tokens=true")
-        return _TokenizedRow(kept, omitted)
+        return _TokenizedRow(kept, omitted, has_split_turns=len(encoded) > 1)
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:
         """Returns the tokens of a row of kind `tokens`. Raises RowProblem if its ids do not fit the model."""
@@ -326,6 +331,7 @@ def _build_heads(
         "kind": kind,
         "value": value,
         "first": tokenized.first_length,
+        "unit_length": 0 if tokenized.has_split_turns else None,
         "prompt": tokenized.hashes.prompt,
         "whole": tokenized.hashes.whole,
         "reason": problem.reason if problem else "",
@@ -344,6 +350,8 @@ def _build_heads(
         for tokens in tokenized.sequences
     ]
     heads[0]["omitted"] = tokenized.omitted or None
+    if tokenized.has_split_turns:
+        heads[0]["unit_length"] = count_tree_tokens([tokens.input_ids for tokens in tokenized.sequences])
     return heads
 
 

@@ -1,10 +1,9 @@
 """The tokenized sequences of a window, and access to their tokens."""
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -36,6 +35,8 @@ class TokenTable:
     copy.
 
     lengths: int32, number of tokens.
+    unit_lengths: int32, the space that packing reserves. Usually that's the length, but a conversation's turns are one
+        unit: the first has the size of their prefix tree, and the others have 0.
     rows: index of the dataset row, ascending from 0. A row that was split has several sequences.
     digests, prompts: uint64, equal for equal tokens and for equal prompts (HEAD_SCHEMA).
     weights: dataset of each sequence, and how often an epoch uses it.
@@ -43,6 +44,7 @@ class TokenTable:
     """
 
     lengths: np.ndarray
+    unit_lengths: np.ndarray
     rows: np.ndarray
     digests: np.ndarray
     prompts: np.ndarray
@@ -62,7 +64,7 @@ class TokenTable:
 
     def count_loss_tokens(self) -> int:
         """Returns the number of tokens that carry loss."""
-        return int(pc.sum(pc.list_flatten(self.stored["loss_mask"])).as_py() or 0)
+        return int(pc.sum(self.stored["loss_tokens"]).as_py() or 0)
 
     @cached_property
     def views(self) -> "_StoredViews":
@@ -80,11 +82,12 @@ class TokenTable:
             masks=mask.values,
             first_lengths=np.asarray(table["first"]),
             values=np.asarray(table["value"]),
-            images=table["images"] if table["images"].null_count < table.num_rows else None,
+            num_labels=np.asarray(table["loss_tokens"]),
+            has_images=np.asarray(table["images"].is_valid()),
         )
 
 
-_ARRAYS = ("lengths", "rows", "digests", "prompts")
+_ARRAYS = ("lengths", "unit_lengths", "rows", "digests", "prompts")
 
 
 def join_tables(tables: Sequence[TokenTable]) -> TokenTable:
@@ -118,20 +121,32 @@ class Sequences:
 def gather_sequences(table: TokenTable, rows: np.ndarray) -> Sequences:
     """Returns the stored rows with these indices, in this order."""
     views = table.views
-    first_lengths = views.first_lengths[rows]
-    ids: list[np.ndarray] = []
-    masks: list[np.ndarray] = []
-    spans = zip(views.offsets[rows].tolist(), first_lengths.tolist(), views.offsets[rows + 1].tolist(), strict=True)
-    for row_start, first_length, row_end in spans:
-        boundaries = (row_start, row_start + first_length, row_end) if first_length else (row_start, row_end)
-        for start, end in pairwise(boundaries):
-            ids.append(views.ids[start:end])
-            masks.append(views.masks.slice(start, end - start).to_numpy(zero_copy_only=False))  # stored as bits
-    images: list[str] = []
-    if views.images:
-        images = [image for row in rows.tolist() for image in views.images[row].as_py() or ()]
-    pairs = rows[first_lengths > 0]
+    spans = [span for row_spans in views.locate_sequences(rows) for span in row_spans]
+    ids = [views.ids[span] for span in spans]
+    masks = [views.masks[span].to_numpy(zero_copy_only=False) for span in spans]  # stored as bits
+    images = [image for row in rows[views.has_images[rows]].tolist() for image in table.stored["images"][row].as_py()]
+    pairs = rows[views.first_lengths[rows] > 0]
     return Sequences(ids, masks, views.origins[rows], table.digests[pairs], views.values[pairs], images)
+
+
+class Example(NamedTuple):
+    """What a forward pass can't split: a sequence, or both sides of a pair. sequences: token ids, each (n,)."""
+
+    sequences: Sequence[np.ndarray]
+    num_labels: int
+    has_images: bool = False
+
+    @property
+    def num_tokens(self) -> int:
+        """The number of tokens in all sequences."""
+        return sum(map(len, self.sequences))
+
+
+def gather_examples(table: TokenTable, rows: np.ndarray) -> list[Example]:
+    """Returns just enough of some stored rows to plan their passes. It copies no tokens and unpacks no masks."""
+    views = table.views
+    sequences = ([views.ids[span] for span in spans] for spans in views.locate_sequences(rows))
+    return list(map(Example, sequences, views.num_labels[rows].tolist(), views.has_images[rows].tolist()))
 
 
 class _StoredViews(NamedTuple):
@@ -141,7 +156,15 @@ class _StoredViews(NamedTuple):
     masks: pa.BooleanArray
     first_lengths: np.ndarray
     values: np.ndarray
-    images: pa.ChunkedArray | None
+    num_labels: np.ndarray
+    has_images: np.ndarray
+
+    def locate_sequences(self, rows: np.ndarray) -> Iterator[tuple[slice, ...]]:
+        """Yields each row's one or two sequences, as slices of `ids` and `masks`."""
+        columns = (self.offsets[rows].tolist(), self.first_lengths[rows].tolist(), self.offsets[rows + 1].tolist())
+        for start, first_length, end in zip(*columns, strict=True):
+            middle = start + first_length
+            yield (slice(start, middle), slice(middle, end)) if first_length else (slice(start, end),)
 
 
 def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:

@@ -21,14 +21,16 @@ from torch.nn import functional
 from torch.nn.functional import scaled_dot_product_attention
 
 from raylm.errors import ModelError
-from raylm.models.attention.prefixes import accept_prefixes, locate_keys
+from raylm.models.attention.prefixes import accept_trees, compute_boundaries
 from raylm.models.attention.ulysses import attend_by_heads
 from raylm.models.kernels import find_package_problem
-from raylm.utils.device import copy_to_device, raise_recompile_limit
+from raylm.utils.device import raise_recompile_limit
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
 FLASH = ("flash_attention_2", "flash_attention_3", "flash_attention_4")
+MASKED = ("sdpa", "eager", "flex_attention")
+"""Implementations for which transformers builds a mask from the positions."""
 WITH_PREFIXES = (SEGMENTS, VARLEN, *FLASH)
 """Names in transformers of the implementations with which sequences can share a prefix (prefixes.py)."""
 
@@ -166,42 +168,26 @@ def _find_missing_requirement(name: str, device: torch.device, traits: Attention
 
 
 def build_packed_arguments(
-    seq_lengths: Tensor,
-    implementation: str,
-    device: torch.device,
-    continues: Tensor | None = None,
-    group: ProcessGroup | None = None,
+    seq_lengths: Tensor, implementation: str, device: torch.device, group: ProcessGroup | None = None
 ) -> dict[str, Tensor | int | ProcessGroup]:
     """Returns additional arguments for the forward pass of a transformers model with packed sequences.
 
     sdpa, eager and flex_attention need none: they build a mask from position_ids, which restart at 0 in each sequence.
 
     seq_lengths: (s,) int64, on the CPU.
-    continues: see `locate_keys`. Only for the implementations in WITH_PREFIXES.
     group: process group for sequence parallelism, whose other ranks have the other tokens.
     """
-    if implementation in ("sdpa", "eager", "flex_attention"):
+    if implementation in MASKED:
         return {}
     # The kernels of flash-attention read the boundaries on the GPU.
     boundary_device = torch.device("cpu") if implementation == SEGMENTS else device
-    boundaries = _compute_boundaries(seq_lengths, boundary_device)
+    boundaries = compute_boundaries(seq_lengths.tolist(), boundary_device)
     arguments: dict[str, Tensor | int | ProcessGroup] = {"cu_seq_lens_q": boundaries}
-    key_lengths = seq_lengths
-    if continues is not None:
-        key_positions, key_lengths = locate_keys(seq_lengths, continues)
-        arguments["key_positions"] = copy_to_device(key_positions, device)
-        arguments["key_boundaries"] = _compute_boundaries(key_lengths, boundary_device)
     if implementation == SEGMENTS:
         # Without the maximum length, for which torch.compile would compile each block again.
         return arguments if group is None else arguments | {"group": group}
-    longest = int(key_lengths.max())  # for the queries, the kernels need only an upper bound
+    longest = int(seq_lengths.max())
     return arguments | {"cu_seq_lens_k": boundaries, "max_length_q": longest, "max_length_k": longest}
-
-
-def _compute_boundaries(lengths: Tensor, device: torch.device) -> Tensor:
-    boundaries = torch.zeros(len(lengths) + 1, dtype=torch.int32)
-    torch.cumsum(lengths, 0, out=boundaries[1:])
-    return copy_to_device(boundaries, device)
 
 
 HARMLESS_ARGUMENTS = frozenset(
@@ -411,7 +397,7 @@ def register_varlen() -> str:
     """Registers `varlen` with transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-    ALL_ATTENTION_FUNCTIONS.register(VARLEN, accept_prefixes(varlen_attention))
+    ALL_ATTENTION_FUNCTIONS.register(VARLEN, accept_trees(varlen_attention))
     return VARLEN
 
 
@@ -421,7 +407,7 @@ def register_flash(name: str) -> str:
     from transformers.integrations.flash_attention import flash_attention_forward
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-    ALL_ATTENTION_FUNCTIONS.register(name, accept_prefixes(flash_attention_forward))
+    ALL_ATTENTION_FUNCTIONS.register(name, accept_trees(flash_attention_forward))
     return name
 
 
@@ -436,5 +422,5 @@ def register_segments() -> str:
             return segments_attention(*args, **kwargs)
         return attend_by_heads(segments_attention, group, *args, **kwargs)
 
-    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, torch.compiler.disable(accept_prefixes(attend)))
+    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, torch.compiler.disable(accept_trees(attend)))
     return SEGMENTS

@@ -1,71 +1,154 @@
-"""Attention for packed sequences that continue a shared prefix (objectives/shared_prefix.py).
+"""Attention over the branches of a prefix tree (data/prefix_tree.py).
 
-The keys and values of a prefix are repeated before those of each sequence that continues it. Such a sequence then has
-more keys than queries, and its queries belong to the last keys. `segments` and the kernels of flash-attention (from
-version 2.1 on, also those in PyTorch) align their causal masks and windows in this way, so one call computes all
-sequences. The cost is the memory of the repeated keys and values. Attending to the prefix in a second call would save
-it, but joining the two results needs the gradient of the softmax's normalizer, which the kernels do not compute.
+Each branch gets a copy of the keys and values on its path from the root. It then has more keys than queries, and its
+queries belong to the last keys, which is how `segments` and the flash-attention kernels align causal masks and windows.
+
+A long conversation has many times more copies than computed tokens. So they're made for a few branches at a time, and
+made again in the backward pass instead of being stored. A tree then needs no more memory than packed sequences with as
+many tokens. The cost is a second forward pass through the attention kernel.
 """
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from raylm.utils.device import copy_to_device
 
 AttentionFunction = Callable[..., tuple[Tensor, None]]
 """Function with the attention interface of transformers."""
 
-
-def locate_keys(seq_lengths: Tensor, continues: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns the positions of the keys of all sequences among the tokens, (keys,), and the number of keys of each
-    sequence, (s,). All tensors are int64 and on the CPU.
-
-    seq_lengths: (s,) number of tokens of each sequence.
-    continues: (s,) for each sequence the index of its prefix, or -1. A prefix has no prefix itself.
-    """
-    ends = seq_lengths.numpy().cumsum()
-    tokens = np.split(np.arange(ends[-1]), ends[:-1])
-    keys = [
-        positions if prefix_index < 0 else np.concatenate([tokens[prefix_index], positions])
-        for positions, prefix_index in zip(tokens, continues.tolist(), strict=True)
-    ]
-    return torch.from_numpy(np.concatenate(keys)), torch.tensor([len(positions) for positions in keys])
+MAX_MASKED_QUERIES = 256
+"""`segments` needs a (queries, keys) mask for a branch with a prefix. Splitting long branches keeps the masks small,
+and skips most of the scores that they would hide."""
 
 
-def accept_prefixes(attention: AttentionFunction) -> AttentionFunction:
-    """Returns an attention function with two more arguments, without which it only calls `attention`.
+class _Branch(NamedTuple):
+    num_queries: int
+    path: np.ndarray
 
-    key_positions: (keys,) see `locate_keys`, on the device of the keys.
-    key_boundaries: (s + 1,) boundaries of the sequences among these keys. They replace `cu_seq_lens_k` only here,
-      because a model that calls a kernel itself would otherwise read beyond the end of its keys.
-    """
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """One call of the attention function, for consecutive branches. boundaries: its `cu_seq_lens` and `max_length`."""
+
+    num_queries: int
+    key_positions: Tensor
+    boundaries: dict[str, Tensor | int]
+
+
+class TreeLayout:
+    """The attention calls of one forward pass. They're planned once, and all layers with the same heads reuse them."""
+
+    def __init__(self, branch_lengths: Sequence[int], paths: Sequence[np.ndarray], *, uses_masks: bool) -> None:
+        """branch_lengths, paths: see PrefixTree. uses_masks: whether the implementation is `segments`."""
+        self._branches = [_Branch(*branch) for branch in zip(branch_lengths, paths, strict=True)]
+        if uses_masks:
+            self._branches = [part for branch in self._branches for part in _split_branch(branch)]
+        self._uses_masks = uses_masks
+        self._calls: dict[int, list[_Call]] = {}
+
+    def plan_calls(self, query: Tensor, key: Tensor) -> list[_Call]:
+        """Returns calls whose copied keys are at most as large as `query`. Both are (1, heads, tokens, head_dim)."""
+        max_keys = query.shape[2]
+        if not self._uses_masks:  # with a mask, GPUs repeat the keys for every query head
+            max_keys *= query.shape[1] // key.shape[1]
+        if max_keys not in self._calls:
+            self._calls[max_keys] = [self._build_call(group, key.device) for group in self._group_branches(max_keys)]
+        return self._calls[max_keys]
+
+    def _group_branches(self, max_keys: int) -> Iterator[list[_Branch]]:
+        group: list[_Branch] = []
+        num_keys = 0
+        for branch in self._branches:
+            if num_keys + len(branch.path) > max_keys:
+                yield group
+                group = []
+                num_keys = 0
+            group.append(branch)
+            num_keys += len(branch.path)
+        yield group
+
+    def _build_call(self, branches: Sequence[_Branch], device: torch.device) -> _Call:
+        query_lengths = [branch.num_queries for branch in branches]
+        key_lengths = [len(branch.path) for branch in branches]
+        boundary_device = torch.device("cpu") if self._uses_masks else device
+        boundaries: dict[str, Tensor | int] = {
+            "cu_seq_lens_q": compute_boundaries(query_lengths, boundary_device),
+            "cu_seq_lens_k": compute_boundaries(key_lengths, boundary_device),
+            # Only an upper bound is needed, and a maximum of 1 would select flash-attention's decoding kernel.
+            "max_length_q": max(key_lengths),
+            "max_length_k": max(key_lengths),
+        }
+        positions = torch.from_numpy(np.concatenate([branch.path for branch in branches]))
+        return _Call(sum(query_lengths), copy_to_device(positions, device), boundaries)
+
+
+def accept_trees(attention: AttentionFunction) -> AttentionFunction:
+    """Returns `attention` with an optional argument `tree_layout`."""
 
     def attend(
-        module: nn.Module,
-        query: Tensor,
-        key: Tensor,
-        value: Tensor,
-        *args: Tensor | None,
-        key_positions: Tensor | None = None,
-        key_boundaries: Tensor | None = None,
-        **kwargs: Any,
+        *args: nn.Module | Tensor | None, tree_layout: TreeLayout | None = None, **kwargs: Any
     ) -> tuple[Tensor, None]:
-        if key_positions is not None:
-            key = _select_tokens(key, key_positions)
-            value = _select_tokens(value, key_positions)
-            kwargs["cu_seq_lens_k"] = key_boundaries
-        return attention(module, query, key, value, *args, **kwargs)
+        if tree_layout is None:
+            return attention(*args, **kwargs)
+        return _attend_to_tree(attention, tree_layout, *args, **kwargs), None
 
     return attend
 
 
-def _select_tokens(states: Tensor, positions: Tensor) -> Tensor:
+def compute_boundaries(lengths: Sequence[int], device: torch.device) -> Tensor:
+    """Returns where consecutive sequences start and end (`cu_seq_lens`), (sequences + 1,) int32."""
+    return copy_to_device(torch.from_numpy(np.cumsum([0, *lengths], dtype=np.int32)), device)
+
+
+@torch.compiler.disable  # the number of calls differs from pass to pass
+def _attend_to_tree(
+    attention: AttentionFunction,
+    layout: TreeLayout,
+    module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    *args: Tensor | None,
+    **kwargs: object,
+) -> Tensor:
+    def attend(call: _Call, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        keys = _copy_tokens(keys, call.key_positions)
+        values = _copy_tokens(values, call.key_positions)
+        return attention(module, queries, keys, values, *args, **kwargs | call.boundaries)[0]
+
+    device_type = query.device.type
+    if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+        # Rotary positions return fp32, which the checkpoints would otherwise keep.
+        query, key, value = (states.to(torch.get_autocast_dtype(device_type)) for states in (query, key, value))
+    calls = layout.plan_calls(query, key)
+    parts = query.split([call.num_queries for call in calls], dim=2)
+    has_dropout = bool(kwargs.get("dropout"))
+    outputs = [
+        checkpoint(attend, call, queries, key, value, use_reentrant=False, preserve_rng_state=has_dropout)
+        for call, queries in zip(calls, parts, strict=True)
+    ]
+    return torch.cat(outputs, dim=1)
+
+
+def _split_branch(branch: _Branch) -> Iterator[_Branch]:
+    prefix_length = len(branch.path) - branch.num_queries
+    size = MAX_MASKED_QUERIES if prefix_length else branch.num_queries
+    for start in range(prefix_length, len(branch.path), size):
+        path = branch.path[: start + size]
+        yield _Branch(len(path) - start, path)
+
+
+def _copy_tokens(states: Tensor, positions: Tensor) -> Tensor:
     """Returns states[:, :, positions] for (1, heads, tokens, head_dim).
 
-    The backward pass of `embedding` adds the gradients of a repeated token in a fixed order. That of `index_select`
-    does not on GPUs, and that of indexing does not on CPUs.
+    It uses `embedding`, whose backward pass adds a repeated token's gradients in a fixed order. `index_select` doesn't
+    on GPUs, and indexing doesn't on CPUs.
     """
     _, heads, tokens, head_dim = states.shape
     rows = states.transpose(1, 2).reshape(tokens, heads * head_dim)

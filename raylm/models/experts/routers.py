@@ -49,7 +49,7 @@ class ExpertChoices:
     def set_tokens(self, input_ids: Tensor, position_ids: Tensor) -> None:
         """Sets the tokens of the next forward pass and of its recomputation. Both arguments are (1, tokens).
 
-        A token is identified by its id and its position, which packing, shared prompts and sequence parallelism keep.
+        A token is identified by its id and its position, which packing, prefix trees and sequence parallelism keep.
         Without this call, all passes must have the same input.
         """
         self._tokens = list(zip(input_ids[0].tolist(), position_ids[0].tolist(), strict=True))

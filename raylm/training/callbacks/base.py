@@ -68,6 +68,8 @@ class StepResult:
     """Learning rate of the first parameter group."""
     tokens: int
     """Number of tokens in the global batch."""
+    computed_tokens: int
+    """Number of tokens that the model computed: fewer than `tokens` if prefixes were shared."""
     loss_tokens: int
     """Number of labels in the global batch."""
     seconds: float

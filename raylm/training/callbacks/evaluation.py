@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor
 
-from raylm.data.batching.batch import PackedBatch, make_empty_batch
+from raylm.data.batching.batch import PackedBatch
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.control import TIME_LIMIT
 from raylm.runs.metrics import read_metrics
@@ -78,8 +78,8 @@ def _has_evaluated(run: Run) -> bool:
 def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = ()) -> dict[str, float]:
     """Returns the means of the loss and of the objective's metrics over the batches of all ranks.
 
-    All ranks must call it. They may have different numbers of batches. names: names of the datasets, if each should
-    also have its own loss. `PackedBatch.eval_set` is the index of its dataset.
+    All ranks must call it, with the same number of batches. names: names of the datasets, if each should also have its
+    own loss. `PackedBatch.eval_set` is the index of its dataset.
     """
     strategy = run.strategy
     objective = run.strategy.module.objective
@@ -105,7 +105,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
 def forward_all(run: Run, batches: Iterable[PackedBatch], activity: str) -> Iterator[tuple[PackedBatch, Tensor]]:
     """Yields each batch with the output of a forward pass in evaluation mode.
 
-    All ranks must call it. They may have different numbers of batches. activity: description for `Run.heartbeat`.
+    All ranks must call it, with the same number of batches. activity: description for `Run.heartbeat`.
     """
     strategy = run.strategy
     strategy.module.eval()
@@ -113,21 +113,9 @@ def forward_all(run: Run, batches: Iterable[PackedBatch], activity: str) -> Iter
     forward: Callable[[PackedBatch], Tensor] = strategy.module
     if not strategy.has_full_weights:
         forward = strategy.compute_loss
-        batches = _equalize(run, batches)
     for batch in batches:
         run.heartbeat(activity)
         with autocast(run.precision, strategy.device):
             output = forward(batch.to(strategy.device))
         yield batch, output
     strategy.module.train()
-
-
-def _equalize(run: Run, batches: Iterable[PackedBatch]) -> Iterator[PackedBatch]:
-    """Yields the same number of batches on each rank. Ranks with fewer batches add some without labels."""
-    iterator = iter(batches)
-    while True:
-        batch = next(iterator, None)
-        has_batch = torch.tensor(int(batch is not None), device=run.strategy.device)
-        if not int(run.strategy.sum_over_ranks(has_batch)):
-            return
-        yield batch or make_empty_batch()

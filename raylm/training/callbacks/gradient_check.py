@@ -2,7 +2,7 @@
 
 `verify_model_outputs` checks the forward pass of every model. A fast kernel can pass it and still have a wrong backward
 pass, and the loss of such a run usually still falls. So a short row is computed in the way of the run and in the plain
-way (objectives/gradients.py).
+way (objectives/gradients.py). A run that can share prefixes has two ways, with and without a tree.
 
 The difference that rounding alone causes depends on the model. It is measured, by computing the plain way again with
 other rounding errors. Rounding could also change the experts of a token, which has a large effect, so all ways use the
@@ -82,20 +82,13 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
-        difference = _GradientProbe(run).compare(_get_path(run))
-        advice = "If the loss looks wrong, compare some steps with model.attention=eager"
-        if difference is None:
-            _warn(run, f"the gradients were not checked: those of the test row are not finite in {run.precision}")
-        elif difference.may_be_rounding:
-            reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
-            _warn(run, f"the gradients could not be checked: {reason}. {advice}")
-        elif difference.size > GROSS_DIFFERENCE:
-            raise ModelError(run.config.model.path, f"{_describe(difference)}.", _describe_remedy(run))
-        elif difference.size > GRADIENT_TOLERANCE[run.precision]:
-            _warn(run, f"{_describe(difference)}. This can be rounding, so training continues. {advice}")
-        else:
+        probe = _GradientProbe(run)
+        doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
+        if not any(doubts):
             seconds = time.perf_counter() - started
             logger.info("the gradients agree with those of eager attention, within rounding (%.1f s)", seconds)
+        elif run.strategy.rank == 0:
+            logger.warning("%s", next(filter(None, doubts)))
 
 
 class _GradientProbe:
@@ -152,7 +145,7 @@ class _GradientProbe:
         strategy = run.strategy
         vocab_size = unwrap_model(strategy.module.model).config.get_text_config().vocab_size
         max_tokens = run.config.data.max_seq_len
-        batches = make_probe_batches(vocab_size, max_tokens, seed=row, packs_sequences=path.packs_sequences)
+        batches = make_probe_batches(vocab_size, max_tokens, path, seed=row)
         if path.attention != "eager":  # which does not support sequence parallelism
             batches = split_micro_batches(batches, strategy.sequence_group)
         sketches = GradientSketches(self._names, strategy.device)
@@ -167,15 +160,30 @@ class _GradientProbe:
         return strategy.sum_over_ranks(sketches.values).cpu()
 
 
-def _get_path(run: Run) -> ComputePath:
-    """Returns the way in which the steps of a run compute gradients."""
+def _list_paths(run: Run) -> list[ComputePath]:
+    """Returns the ways in which a run's steps compute gradients."""
     module = run.strategy.module
-    return ComputePath(
+    path = ComputePath(
         attention=get_attention(unwrap_model(module.model)),
         packs_sequences=make_policy_use(run.config).packs_sequences,
-        shares_prompts=module.shares_prompts,
         is_plain=False,
     )
+    return [path, replace(path, shares_prefixes=True)] if module.shares_prefixes else [path]
+
+
+def _judge(run: Run, difference: GradientDifference | None) -> str:
+    """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
+    advice = "If the loss looks wrong, compare some steps with model.attention=eager"
+    if difference is None:
+        return f"the gradients were not checked: those of the test row are not finite in {run.precision}"
+    if difference.may_be_rounding:
+        reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
+        return f"the gradients could not be checked: {reason}. {advice}"
+    if difference.size > GROSS_DIFFERENCE:
+        raise ModelError(run.config.model.path, f"{_describe(difference)}.", _describe_remedy(run))
+    if difference.size > GRADIENT_TOLERANCE[run.precision]:
+        return f"{_describe(difference)}. This can be rounding, so training continues. {advice}"
+    return ""
 
 
 def _describe_remedy(run: Run) -> str:
@@ -219,8 +227,3 @@ def _describe(difference: GradientDifference) -> str:
         f"the gradient of {difference.parameter} differs by {difference.size:.0%} from that of eager attention with "
         "plain cross-entropy"
     )
-
-
-def _warn(run: Run, message: str) -> None:
-    if run.strategy.rank == 0:
-        logger.warning("%s", message)

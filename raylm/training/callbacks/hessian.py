@@ -14,7 +14,8 @@ from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.structure import OutputLayer, get_output_layer
-from raylm.objectives.cross_entropy import compute_logits, find_labeled_positions, get_matmul_dtype, next_token_loss
+from raylm.objectives.base import find_labeled_positions, select_states
+from raylm.objectives.cross_entropy import compute_logits, get_matmul_dtype, next_token_loss
 from raylm.training.callbacks.base import Callback, Run, get_step_seed
 from raylm.training.step import accumulate_gradients
 
@@ -61,28 +62,26 @@ def estimate_hessian(run: Run, *, seed: int) -> None:
 def _compute_loss_on_sampled_labels(seed: int, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the next-token loss for labels that are sampled from the model."""
     head = get_output_layer(model)
-    return torch.stack(
-        [next_token_loss(hidden, head, draw_labels(hidden, head, batch.labels, _draw_uniforms(batch, seed)))]
-    )
+    labeled = find_labeled_positions(batch)
+    states = select_states(hidden, batch, labeled)
+    labels = draw_labels(states, head, _draw_uniforms(batch, seed)[labeled])
+    return torch.stack([next_token_loss(states, head, labels)])
 
 
 @torch.no_grad()
-def draw_labels(
-    hidden: Tensor, head: OutputLayer, labels: Tensor, uniforms: Tensor, chunk_tokens: int = 1024
-) -> Tensor:
-    """Replaces labels by samples from the model's distribution. Positions without a label do not change.
+def draw_labels(hidden: Tensor, head: OutputLayer, uniforms: Tensor, chunk_tokens: int = 1024) -> Tensor:
+    """Returns a sample from the model's distribution for each hidden state, (n,) int64.
 
-    uniforms: (tokens,) fp32, a random number between 0 and 1 for each position. For the other arguments, see
-    next_token_loss.
+    uniforms: (n,) fp32 random numbers between 0 and 1. For the other arguments, see next_token_loss.
     """
-    drawn = labels.clone()
+    drawn = []
     dtype = get_matmul_dtype(hidden)
     head = head._replace(weight=head.weight.to(dtype))
-    for positions in find_labeled_positions(labels).split(chunk_tokens):
-        cumulative = compute_logits(hidden[positions].to(dtype), head).softmax(-1).cumsum(-1)
-        tokens = torch.searchsorted(cumulative, uniforms[positions, None] * cumulative[:, -1:], right=True)
-        drawn[positions] = tokens.squeeze(1).clamp_(max=cumulative.shape[1] - 1)
-    return drawn
+    for states, thresholds in zip(hidden.split(chunk_tokens), uniforms.split(chunk_tokens), strict=True):
+        cumulative = compute_logits(states.to(dtype), head).softmax(-1).cumsum(-1)
+        tokens = torch.searchsorted(cumulative, thresholds[:, None] * cumulative[:, -1:], right=True)
+        drawn.append(tokens.squeeze(1).clamp_(max=cumulative.shape[1] - 1))
+    return torch.cat(drawn)
 
 
 def _draw_uniforms(batch: PackedBatch, seed: int) -> Tensor:

@@ -32,7 +32,7 @@ class Metrics(Callback):
         """Logs the metrics of the step, at intervals and after the last step."""
         if run.step % run.config.metrics.log_interval_steps and run.step != run.job.num_steps:
             return
-        flops = run.strategy.module.count_flops(tokens=result.tokens, loss_tokens=result.loss_tokens)
+        flops = run.strategy.module.count_flops(tokens=result.computed_tokens, loss_tokens=result.loss_tokens)
         metrics = {
             "train/loss": result.loss,
             **{f"train/{name}": value for name, value in result.metrics.items()},
@@ -40,6 +40,7 @@ class Metrics(Callback):
             "train/learning_rate": result.learning_rate,
             "train/epoch": float(np.interp(run.step, self._epoch_starts, range(len(self._epoch_starts)))),
             "train/tokens": result.tokens,
+            "train/computed_tokens": result.computed_tokens,
             "train/loss_tokens": result.loss_tokens,
             "train/tokens_per_second": result.tokens / result.seconds,
             "train/flops": flops,

@@ -26,6 +26,7 @@ from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.training.run_length import get_pass_options
 from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
@@ -168,13 +169,6 @@ class Rollouts(RolloutEvaluation):
         self._pending = dict[int, Future[pa.Table]]()
         self._seconds = dict[str, float]()
 
-    def start(self, run: Run) -> None:
-        """Starts the engines, and decides whether the rollouts of a prompt can share its forward pass."""
-        super().start(run)
-        # A teacher gets the same micro-batches, and may have another attention implementation.
-        can_share = run.strategy.module.shares_prompts and not run.config.objective.teacher
-        self._shares_prompts = int(run.strategy.sum_numbers([int(can_share)])) == run.strategy.world_size
-
     def before_step(self, run: Run) -> None:
         """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
         steps_per_generation = self._config.steps_per_generation
@@ -187,15 +181,12 @@ class Rollouts(RolloutEvaluation):
                     self._pending[ahead] = self._start_generation(run, ahead)
             self._generation_batch = self._wait(run, self._pending.pop(index), "generates rollouts")
             self._generation_index = index
-        rank = run.strategy.rank
-        world_size = run.strategy.world_size
+        strategy = run.strategy
+        options = get_pass_options(
+            run.config, shares_prefixes=strategy.module.shares_prefixes, world_size=strategy.world_size
+        )
         run.micro_batches = build_step_batches(
-            self._generation_batch,
-            run.step,
-            run.config,
-            rank=rank,
-            world_size=world_size,
-            shares_prompts=self._shares_prompts,
+            self._generation_batch, run.step, run.config, options, rank=strategy.rank
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:

@@ -29,6 +29,8 @@ class Teacher(Callback):
         self._teacher = load_checked(
             use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
         )
+        # Both models compute the same passes.
+        strategy.module.shares_prefixes &= strategy.is_true_on_all_ranks(self._teacher.module.shares_prefixes)
         objective = strategy.module.objective
         if isinstance(objective, DistillObjective):
             self._num_shared_tokens = _count_shared_tokens(run.config.model, use.config)
@@ -57,7 +59,7 @@ class Teacher(Callback):
 
     @contextmanager
     def compute_states(self, batch: PackedBatch) -> Iterator[tuple[Tensor, OutputLayer]]:
-        """Yields the last hidden states of the teacher, (tokens, hidden_size), and its output layer without the tokens
+        """Yields the teacher's last hidden states (see Objective), and its output layer without the tokens
         that the model lacks."""
         module = self._teacher.module
         with torch.no_grad(), module.override_objective(lambda model, hidden, batch: hidden):

@@ -22,6 +22,7 @@ from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, 
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_idle_workers, warn_about_run_length
+from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
 from raylm.utils.device import measure_peak_flops, resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -70,13 +71,16 @@ def plan_training(
     if config.data.eval:
         evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval")
         if evaluated.exact:
-            plan_evaluation(config, evaluated.table.lengths, evaluated.table.weights.sources)
+            plan_evaluation(config, evaluated.table.unit_lengths, evaluated.table.weights.sources)
     workers = config.cluster.max_workers
     node_workers = min(workers, torch.cuda.device_count() or workers) if on_gpu else workers
     node_limit = 0 if memory_gib else psutil.virtual_memory().total
     limit, limit_source = _find_memory_limit(device, workers, memory_gib)
     config = resolve_checkpointing(config, device)
     module, trainable = build_meta_module(config, precision)
+    obstacle = find_obstacle(config, unwrap_model(module.model))
+    warn_about_split_turns(data.tokenized, obstacle)
+    sharing = estimate_sharing(config, data.tokenized, shares_prefixes=not obstacle)
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
     steps = length.num_steps
@@ -85,7 +89,7 @@ def plan_training(
         warn_about_run_length(config, steps)
         warn_about_idle_workers(config)
     tokens = tokens_per_step * steps
-    flops = module.count_flops(tokens=1.0, loss_tokens=data.loss_token_ratio)
+    flops = module.count_flops(tokens=sharing.computed_ratio, loss_tokens=data.loss_token_ratio)
     rate = tokens_per_second
     rate_source = "given"
     if rate is None:
@@ -101,8 +105,9 @@ def plan_training(
     estimate_memory = partial(
         estimate_memory_by_strategy,
         tokens=micro_batch_tokens,
-        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio)),
+        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio), sharing.max_tree_labels),
         sequences=max(1, micro_batch_tokens // max(1, mean_length)),
+        has_split_turns=data.num_examples < data.num_sequences,
         precision=precision,
         limit_bytes=limit,
         on_gpu=on_gpu,
@@ -133,9 +138,12 @@ def plan_training(
         data_source=data.source,
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
+        examples=data.num_examples,
         steps_per_epoch=steps_per_epoch,
         steps=steps,
         tokens=tokens,
+        computed_tokens=round(tokens * sharing.computed_ratio),
+        sharing_obstacle=obstacle,
         packed_sequences_per_step=config.training.sequences_per_step,
         auto_settings=describe_choice(requested, config),
         tokens_per_step=tokens_per_step,

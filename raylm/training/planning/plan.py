@@ -20,6 +20,9 @@ class Plan(ReadableResult):
     data_source: how the number of rows was determined (data/estimate.py).
     rejected: unusable rows by reason, among the rows that were read.
     sequences: number of training sequences before packing.
+    examples: the same, but a conversation counts once even if the template splits its turns.
+    tokens, computed_tokens: the tokens of all steps, with and without the repeats of shared prefixes.
+    sharing_obstacle: what keeps the run from sharing prefixes, or an empty string.
     packed_sequences_per_step: number of packed sequences in a global batch.
     auto_settings: the batch size, epochs and packing that `auto` chose, as command-line overrides.
     gradient_checkpointing: its value, with `auto` resolved.
@@ -47,9 +50,12 @@ class Plan(ReadableResult):
     data_source: str
     rejected: dict[str, int]
     sequences: int
+    examples: int
     steps_per_epoch: tuple[int, ...]
     steps: int
     tokens: int
+    computed_tokens: int
+    sharing_obstacle: str
     packed_sequences_per_step: int
     auto_settings: str
     tokens_per_step: int
@@ -85,7 +91,7 @@ class Plan(ReadableResult):
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
     sequences = format_count(plan.sequences, "sequence")
-    examples = format_count(round(plan.sequences / max(1, plan.steps_per_epoch[0])), "example")
+    examples = format_count(round(plan.examples / max(1, plan.steps_per_epoch[0])), "example")
     step_size = f"about {examples} (batch size {plan.packed_sequences_per_step})"
     percent = 100 * plan.trainable_parameters / plan.parameters
     qualifier, source = {
@@ -117,6 +123,7 @@ def format_plan(plan: Plan) -> list[str]:
     lines += [
         f"steps           {qualifier}{plan.steps:,}, per epoch {qualifier}{epochs}; a step has {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
+        f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         f"time            {duration} at {plan.tokens_per_second:,.0f} tokens/s ({plan.rate_source})",
         f"checkpointing   {str(plan.gradient_checkpointing).lower()}",
@@ -132,6 +139,14 @@ def format_plan(plan: Plan) -> list[str]:
     if plan.checkpointing_advice:
         lines.append(plan.checkpointing_advice)
     return lines
+
+
+def _describe_sharing(plan: Plan) -> str:
+    if plan.sharing_obstacle:
+        return f"not possible with {plan.sharing_obstacle}"
+    if plan.computed_tokens == plan.tokens:
+        return "saves nothing on this data"
+    return f"saves {1 - plan.computed_tokens / plan.tokens:.0%} of the tokens, so {plan.computed_tokens:,} are computed"
 
 
 def _format_totals(estimates: Sequence[Memory]) -> list[str]:

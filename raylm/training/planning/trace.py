@@ -92,7 +92,7 @@ def trace_micro_batch(
     module.train()
     batch = _build_meta_batch(tokens, sequences, loss_tokens)
     try:
-        with autocast(precision, CPU), _MetaOperatorMode(loss_tokens, dtype), live:
+        with autocast(precision, CPU), _MetaOperatorMode(dtype), live:
             hidden = module.compute_hidden_states(model, batch)
             activations = live.now
             forward_peak = live.peak
@@ -164,12 +164,11 @@ class _MetaOperatorMode(TorchFunctionMode):
     """Replaces operators that behave differently on meta tensors.
 
     Attention gets the memory of the fused kernels: PyTorch would select the one that keeps a probability for each pair
-    of tokens. Matrix products use the dtype of autocast. `nonzero` of the labels returns the given number of tokens.
+    of tokens. Matrix products use the dtype of autocast.
     """
 
-    def __init__(self, loss_tokens: int, dtype: torch.dtype) -> None:
+    def __init__(self, dtype: torch.dtype) -> None:
         super().__init__()
-        self._loss_tokens = loss_tokens
         self._dtype = dtype
 
     def __torch_function__(
@@ -179,8 +178,6 @@ class _MetaOperatorMode(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        if func is Tensor.nonzero and args[0].device == META:
-            return torch.empty(self._loss_tokens, 1, dtype=torch.int64, device=META)
         if func is torch._grouped_mm:
             # It does not support fp32 on meta tensors. The product with one expert has the same shape.
             return torch.matmul(args[0], args[1][0])

@@ -137,6 +137,10 @@ class Strategy:
         device = self.device if self.world_size > 1 else None
         return self.sum_over_ranks(torch.tensor(values, device=device))
 
+    def is_true_on_all_ranks(self, condition: bool) -> bool:
+        """Returns whether a condition holds on every rank. All ranks must call it."""
+        return int(self.sum_numbers([int(condition)])) == self.world_size
+
     def broadcast(self, value: T) -> T:
         """Returns rank 0's value, which must be picklable. All ranks must call it."""
         values = [value]

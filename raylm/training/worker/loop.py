@@ -77,6 +77,7 @@ def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_sec
         grad_norm=output.grad_norm,
         learning_rate=run.strategy.optimizer.param_groups[0]["lr"],
         tokens=output.tokens,
+        computed_tokens=output.computed_tokens,
         loss_tokens=output.loss_tokens,
         seconds=seconds,
         data_seconds=data_seconds,

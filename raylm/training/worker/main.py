@@ -37,11 +37,12 @@ from raylm.training.callbacks.load import load_callback
 from raylm.training.callbacks.metrics import Metrics
 from raylm.training.callbacks.reports import Reports
 from raylm.training.callbacks.row_log import RowLog
+from raylm.training.callbacks.sharing import SharingLog
 from raylm.training.callbacks.stopping import EarlyStopping, StopRequests
 from raylm.training.job import Report, WorkerJob, WorkerResult
 from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.build import build_strategy
-from raylm.training.worker.batches import group_into_steps, receive_steps
+from raylm.training.worker.batches import receive_steps
 from raylm.training.worker.conversion import convert_models
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.loop import train_loop
@@ -109,6 +110,7 @@ def train_worker(
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
     strategy = load_checked(use, device, precision, place_model)
+    strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
@@ -117,14 +119,7 @@ def train_worker(
     run.events_file = events
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
     if not config.objective.is_online:
-        steps = group_into_steps(
-            data.read_training(run),
-            micro_batches_per_step=config.micro_batches_per_step,
-            start_step=run.step,
-            rank=rank,
-            world_size=world_size,
-        )
-        steps = receive_steps(run, steps)
+        steps = receive_steps(run, data.read_training(run))
     reports = Reports(report)
     callbacks = [*build_callbacks(run, data, is_node_preempted, store_history), reports]
     try:
@@ -199,6 +194,8 @@ def build_callbacks(
     if training.ema_decay:
         yield MovingAverage(training.ema_decay)
     yield Metrics()
+    if run.strategy.rank == 0:
+        yield SharingLog(data.first_window)
     if measures:
         yield Evaluation(*measures)
     can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile

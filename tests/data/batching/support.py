@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import pairwise
 
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder, PackingOptions, Window, WindowStart
@@ -41,7 +42,7 @@ class WindowedRun:
             packed = []
             for number in range(len(self.sizes)):
                 plan = self.make_window(epoch, number).plan
-                packed += [(100 * number + plan.get_sequences(n, 1)).tolist() for n in range(plan.num_packed_sequences)]
+                packed += [(100 * number + plan.sequences[start:end]).tolist() for start, end in pairwise(plan.offsets)]
             size = self.global_batch_size
             steps += [(epoch, packed[start : start + size]) for start in range(0, len(packed), size)]
         return steps[: self.max_steps]

@@ -3,9 +3,9 @@ from itertools import islice
 import pytest
 
 from raylm.config.shared import ModelConfig
+from raylm.data.batching.passes import PassOptions
 from raylm.data.batching.prefetch import BatchReader
 from raylm.errors import DataError
-from raylm.training.worker.batches import group_into_steps
 from tests.data.batching.support import WindowedRun
 
 MODEL = ModelConfig(path="unused")
@@ -15,8 +15,8 @@ MODEL = ModelConfig(path="unused")
 def test_the_error_of_a_window_follows_all_batches_before_it(num_before: int) -> None:
     """Although batches are read ahead."""
     run = WindowedRun([num_before, 3], 1, errors={1: DataError("a.jsonl", "is bad.")})
-    batches = BatchReader(MODEL).read(run.open().iter_batches(1))
-    assert [batch.step for batch in islice(batches, num_before)] == list(range(num_before))
+    batches = BatchReader(MODEL).read(run.open().iter_steps(), lambda step: step.plan_passes(1, PassOptions(6)))
+    assert [batch.step for [batch] in islice(batches, num_before)] == list(range(num_before))
     with pytest.raises(DataError, match="is bad"):
         next(batches)
 
@@ -28,14 +28,10 @@ def test_all_ranks_together_read_the_same_steps(world_size: int, size: int, star
     run = WindowedRun([0, 7, 0, 2, 5], 6, num_epochs=2)
     expected = [sorted(token for (token,) in packed) for _, packed in run.list_steps()[start_step:]]
     found: list[list[int]] = [[] for _ in expected]
+    options = PassOptions(6 * size, max_examples=size, world_size=world_size)
     for rank in range(world_size):
-        indices = islice(run.open().iter_batches(size, start_step=start_step), rank, None, world_size)
-        steps = group_into_steps(
-            BatchReader(MODEL).read(indices),
-            micro_batches_per_step=6 // size,
-            start_step=start_step,
-            rank=rank,
-            world_size=world_size,
+        steps = BatchReader(MODEL).read(
+            run.open().iter_steps(start_step), lambda step, rank=rank: step.plan_passes(size, options)[rank::world_size]
         )
         for tokens, batches in zip(found, steps, strict=False):
             tokens += [int(digest) for batch in batches if len(batch.rows) for digest in batch.rows["digest"]]

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.data.batching.reader import BatchIndices
+from raylm.data.batching.reader import StepRows
 from raylm.data.batching.sampler import WindowStart
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
@@ -22,61 +22,50 @@ RUNS = st.builds(
     max_steps=st.none() | st.integers(1, 8),
     packing=st.booleans(),
 )
-MicroBatch = tuple[int, int, list[int]]
-"""Step, epoch, and the token of each sequence."""
 
 
-def _describe(batches: Iterable[BatchIndices]) -> list[MicroBatch]:
-    return [
-        (batch.step, batch.epoch, [int(ids[0]) for ids in gather_sequences(batch.table, batch.rows).input_ids])
-        for batch in batches
-    ]
-
-
-def _list_micro_batches(run: WindowedRun, size: int) -> list[MicroBatch]:
-    return [
-        (step, epoch, [token for tokens in packed[start : start + size] for token in tokens])
-        for step, (epoch, packed) in enumerate(run.list_steps())
-        for start in range(0, run.global_batch_size, size)
-    ]
+def _describe(steps: Iterable[StepRows]) -> list[tuple[int, list[list[int]]]]:
+    """Returns steps in the form of `WindowedRun.list_steps`."""
+    described = []
+    for step in steps:
+        tokens = (int(ids[0]) for ids in gather_sequences(step.table, step.rows).input_ids)
+        described.append((step.epoch, [list(islice(tokens, size)) for size in step.packed_sizes]))
+    return described
 
 
 @given(RUNS, st.data())
 def test_a_run_has_the_steps_of_all_windows_from_any_start(run: WindowedRun, data: st.DataObject) -> None:
     """A checkpoint stores the start, while the reader may be any number of steps ahead."""
-    size = data.draw(st.sampled_from([size for size in range(1, 7) if run.global_batch_size % size == 0]))
-    per_step = run.global_batch_size // size
-    expected = _list_micro_batches(run, size)
+    expected = run.list_steps()
     reader = run.open()
-    assert _describe(reader.iter_batches(size)) == expected
+    assert _describe(reader.iter_steps()) == expected
     assert len(set(run.fetched)) == len(run.fetched), "each window is fetched once"
     step = data.draw(st.integers(0, reader.order.num_steps))
     for read_steps in (0, step, reader.order.num_steps):
         earlier = run.open()
-        list(islice(earlier.iter_batches(size), read_steps * per_step))
+        list(islice(earlier.iter_steps(), read_steps))
         resumed = run.open(earlier.find_start(step))
-        assert _describe(resumed.iter_batches(size, start_step=step)) == expected[step * per_step :]
+        assert _describe(resumed.iter_steps(start_step=step)) == expected[step:]
 
 
 @settings(max_examples=50)
 @given(RUNS, st.data())
 def test_steps_can_be_read_in_any_order(run: WindowedRun, data: st.DataObject) -> None:
-    expected = _list_micro_batches(run, 1)
+    expected = run.list_steps()
     reader = run.open()
-    for number in data.draw(st.lists(st.integers(0, len(expected) - 1), max_size=8)):
-        step, position = divmod(number, run.global_batch_size)
-        assert _describe([reader.get_batch(step, position, 1)]) == [expected[number]]
-        assert expected[number - position][2][0] in reader.get_table(step).digests
+    for step in data.draw(st.lists(st.integers(0, len(expected) - 1), max_size=8)):
+        assert _describe([reader.get_step(step)]) == [expected[step]]
+        assert expected[step][1][0][0] in reader.get_table(step).digests
 
 
 def test_a_resumed_run_reads_no_earlier_window() -> None:
     run = WindowedRun([3, 3, 3], 2, num_epochs=2)
     reader = run.open()
-    list(reader.iter_batches(2))
+    list(reader.iter_steps())
     starts = [(0, 0, 0)] * 2 + [(0, 1, 3)] + [(0, 2, 6)] * 2 + [(1, 0, 10)] * 2 + [(1, 1, 13)] + [(1, 2, 16)] * 2
     assert [reader.find_start(step) for step in range(10)] == starts
     run.fetched.clear()
-    list(run.open(WindowStart(1, 1, 13)).iter_batches(2, start_step=7))
+    list(run.open(WindowStart(1, 1, 13)).iter_steps(start_step=7))
     assert run.fetched == [(1, 1), (1, 2)]
 
 
@@ -86,7 +75,7 @@ def test_a_resumed_run_reads_no_earlier_window() -> None:
 def test_no_window_after_the_last_step_is_fetched(max_steps: int, fetched: list[tuple[int, int]]) -> None:
     run = WindowedRun([4, 2, 1], 2, num_epochs=2, max_steps=max_steps)
     reader = run.open()
-    list(reader.iter_batches(1))
+    list(reader.iter_steps())
     reader._thread.shutdown()
     assert run.fetched == fetched
     assert reader.order.needs_feeder == bool(fetched)
@@ -95,7 +84,7 @@ def test_no_window_after_the_last_step_is_fetched(max_steps: int, fetched: list[
 def test_the_next_window_is_fetched_before_a_step_needs_it() -> None:
     run = WindowedRun([4, 4, 4], 2)
     reader = run.open()
-    reader.get_batch(0, 0, 1)
+    reader.get_step(0)
     reader._thread.shutdown()
     assert run.fetched == [(0, 1)]
 
@@ -105,20 +94,20 @@ def test_the_next_window_is_fetched_before_a_step_needs_it() -> None:
 def test_the_error_of_a_window_is_raised_at_the_first_step_that_needs_it(
     sizes: list[int], num_steps: int, error: DataError | ConnectionError
 ) -> None:
-    """No micro-batch of that step is returned. Reading continues if the cause is gone."""
+    """Reading continues if the cause is gone."""
     run = WindowedRun(sizes, 2, errors={2: error})
-    expected = _list_micro_batches(run, 1)
+    expected = run.list_steps()
     reader = run.open()
-    batches = reader.iter_batches(1)
-    assert _describe(islice(batches, 2 * num_steps)) == expected[: 2 * num_steps]
+    batches = reader.iter_steps()
+    assert _describe(islice(batches, num_steps)) == expected[:num_steps]
     with pytest.raises(type(error)):
         next(batches)
     run.errors.clear()
-    assert _describe(reader.iter_batches(1, start_step=num_steps)) == expected[2 * num_steps :]
+    assert _describe(reader.iter_steps(start_step=num_steps)) == expected[num_steps:]
 
 
 def test_epochs_that_end_before_the_estimate_are_an_error() -> None:
-    batches = WindowedRun([3, 2], 2, num_epochs=2).open(num_steps=7).iter_batches(2)
+    batches = WindowedRun([3, 2], 2, num_epochs=2).open(num_steps=7).iter_steps()
     assert len(list(islice(batches, 6))) == 6
     with pytest.raises(DataError, match=r"has 6 steps in training\.num_epochs=2, not 7"):
         next(batches)
@@ -127,7 +116,9 @@ def test_epochs_that_end_before_the_estimate_are_an_error() -> None:
 @settings(max_examples=50)
 @given(RUNS, st.sets(st.sampled_from([0, 1, 100, 102, 200, 999])))
 def test_missing_batches_have_each_unknown_row_of_the_run_once(run: WindowedRun, known: set[int]) -> None:
-    used = {token for _, _, tokens in _list_micro_batches(run, 1) for token in tokens}
-    batches = list(run.open().iter_missing_batches(np.array(list(known), np.uint64), packed_length=7))
-    assert sorted(token for _, _, tokens in _describe(batches) for token in tokens) == sorted(used - known)
-    assert all(0 < batch.table.lengths[batch.rows].sum() <= 7 for batch in batches)
+    used = {token for _, packed in run.list_steps() for tokens in packed for token in tokens}
+    steps = list(run.open().iter_missing_rows(np.array(list(known), np.uint64), packed_length=7, batch_size=2))
+    assert sorted(token for _, packed in _describe(steps) for tokens in packed for token in tokens) == sorted(
+        used - known
+    )
+    assert all(0 < step.table.lengths[step.rows].sum() <= 14 for step in steps)

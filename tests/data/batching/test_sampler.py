@@ -21,10 +21,10 @@ def test_steps_cover_each_epoch_once_with_a_short_last_batch() -> None:
     order = plan_run(np.full(10, 8), OPTIONS, num_epochs=2, global_batch_size=4)
     assert (order.num_steps, order.steps_per_epoch) == (6, (3, 3))
     assert order.compute_mean_per_step(np.full(10, 8)) == pytest.approx(80 / 3)
-    batches = list(StepReader(make_token_table(range(10)), order).iter_batches(1))
-    assert [batch.epoch for batch in batches] == [0] * 12 + [1] * 12
-    assert [len(batch.rows) for batch in batches] == ([1] * 10 + [0] * 2) * 2
-    first, second = (np.concatenate([batch.rows for batch in part]).tolist() for part in (batches[:12], batches[12:]))
+    batches = list(StepReader(make_token_table(range(10)), order).iter_steps())
+    assert [batch.epoch for batch in batches] == [0] * 3 + [1] * 3
+    assert [len(batch.rows) for batch in batches] == [4, 4, 2] * 2
+    first, second = (np.concatenate([batch.rows for batch in part]).tolist() for part in (batches[:3], batches[3:]))
     assert sorted(first) == sorted(second) == list(range(10))
     assert first != second
 

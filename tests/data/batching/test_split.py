@@ -31,7 +31,7 @@ def _table(whole: np.ndarray, prompts: np.ndarray | None = None, sources: np.nda
     zeros = np.zeros(len(whole), np.int32)
     weights = SourceWeights(zeros if sources is None else sources, np.ones(2))
     prompts = whole if prompts is None else prompts
-    return TokenTable(zeros, ROWS[: len(whole)], whole, prompts, weights, pa.table({"whole": whole}))
+    return TokenTable(zeros, zeros, ROWS[: len(whole)], whole, prompts, weights, pa.table({"whole": whole}))
 
 
 def _select(table: TokenTable, ratio: float) -> np.ndarray:

@@ -20,12 +20,12 @@ def test_a_sequence_is_read_without_copying_its_window() -> None:
             "first": pa.array([0, 0], pa.int32()),
             "value": pa.array([0.0, 0.0], pa.float32()),
             "images": pa.array([None, None], pa.list_(pa.large_string())),
-            **{name: pa.array([0, 1], pa.int64()) for name in ("file", "index", "line")},
+            **{name: pa.array([0, 1], pa.int64()) for name in ("file", "index", "line", "loss_tokens")},
         }
     )
     digests = np.zeros(2, np.uint64)
     weights = SourceWeights(np.zeros(2, np.int32), np.ones(1))
-    store = TokenTable(sizes.astype(np.int32), np.arange(2), digests, digests, weights, block)
+    store = TokenTable(sizes, sizes, np.arange(2), digests, digests, weights, block)
     arrow_bytes = pa.total_allocated_bytes()
     tracemalloc.start()
     found = gather_sequences(store, np.array([1]))

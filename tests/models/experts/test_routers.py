@@ -16,7 +16,7 @@ from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.experts.routers import ExpertChoices, find_routers
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.load import merge_and_verify
-from raylm.objectives.module import LossModule, try_shared_prompts, verify_model_outputs
+from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
 from tests.gradient_faults import AGREE, FAULTS, plant_fault
 from tests.models.test_families import BATCH, CPU, EXPERTS, FAMILIES, IDS, _config, _model
 from tests.ranks import Ranks
@@ -121,8 +121,8 @@ def test_prompts_are_shared_although_rounding_chooses_the_experts() -> None:
     model = _make_scores_close(_model("mixtral", EXPERTS | {"initializer_range": 0.2}), 1e-7)
     model.get_input_embeddings().register_forward_hook(lambda *call: call[-1] * (1 + 1e-6 * torch.randn_like(call[-1])))
     module = LossModule(model)
-    try_shared_prompts(module)
-    assert module.shares_prompts
+    try_prefix_sharing(module)
+    assert module.shares_prefixes
 
 
 def test_an_adapter_is_merged_although_rounding_chooses_the_experts() -> None:

@@ -72,9 +72,8 @@ def test_the_plan_goes_through_one_set_after_the_other() -> None:
     config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]", "data.packing=false")
     lengths = np.array([9, 8, 7, 6, 5])
     plan = plan_evaluation(config, lengths, np.array([0, 0, 1, 1, 1]))
-    assert [
-        (find_sequences(plan, step, 0)[0], find_sequences(plan, step, 0)[1].tolist()) for step in range(plan.num_steps)
-    ] == [*((0, [0]), (0, [1]), (1, [2]), (1, [3]), (1, [4]))]
+    steps = [find_sequences(plan, step, 0, plan.global_batch_size) for step in range(plan.num_steps)]
+    assert [(epoch, rows.tolist()) for epoch, rows in steps] == [(0, [0, 1]), (1, [2, 3, 4])]
     with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
         plan_evaluation(config, lengths, np.zeros(5, int))
 
@@ -108,7 +107,7 @@ def test_minutes_count_the_time_of_steps() -> None:
 
     run = Run(SimpleNamespace(steps_per_epoch=(9,)), OneRank())  # type: ignore[arg-type]
     interval = Interval(run, steps=1, per_epoch=None, minutes=0.5)
-    result = StepResult(1, 0.0, 0.0, 0.0, 0, 0, seconds=12.0, data_seconds=0.0)
+    result = StepResult(1, 0.0, 0.0, 0.0, 0, 0, 0, seconds=12.0, data_seconds=0.0)
     assert [interval.is_due(run, result) for _ in range(7)] == [False, False, True, False, False, True, False]
 
 

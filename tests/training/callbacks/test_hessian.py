@@ -38,20 +38,18 @@ def test_labels_are_drawn_from_the_softmax() -> None:
     weight = torch.randn(5, 3, generator=generator)
     bias = torch.randn(5, generator=generator)
     uniforms = torch.rand(20_000, generator=generator)
-    labels = torch.zeros(20_000, dtype=torch.int64)
     head = OutputLayer(weight, bias, cap=1.5)
-    drawn = draw_labels(hidden, head, labels, uniforms, chunk_tokens=999)
-    assert torch.equal(drawn, draw_labels(hidden, head, labels, uniforms, chunk_tokens=10**6))
+    drawn = draw_labels(hidden, head, uniforms, chunk_tokens=999)
+    assert torch.equal(drawn, draw_labels(hidden, head, uniforms, chunk_tokens=10**6))
     chances = (1.5 * torch.tanh((weight @ hidden[0] + bias) / 1.5)).softmax(0).numpy()
     shares = np.bincount(drawn.numpy(), minlength=5) / 20_000
     assert np.all(np.abs(shares - chances) < 4 * np.sqrt(chances * (1 - chances) / 20_000))
 
 
-def test_only_labels_are_drawn_and_the_ends_of_the_range_are_words() -> None:
-    labels = torch.tensor([3, IGNORE_INDEX, 3, 3])
+def test_the_ends_of_the_range_are_words() -> None:
     uniforms = torch.tensor([0.0, 0.5, 1.0, 1.0 - 1e-7])
-    drawn = draw_labels(torch.zeros(4, 2), OutputLayer(torch.zeros(7, 2)), labels, uniforms)
-    assert drawn.tolist() == [0, IGNORE_INDEX, 6, 6]
+    drawn = draw_labels(torch.zeros(4, 2), OutputLayer(torch.zeros(7, 2)), uniforms)
+    assert drawn.tolist() == [0, 3, 6, 6]
 
 
 def _strategy(model_dir: Path, extras: LossConfig | None = None, **options: Any) -> SingleStrategy:
@@ -76,7 +74,8 @@ def test_an_estimate_is_labels_times_the_squared_gradient(tiny_model_dir: Path) 
         with torch.no_grad():
             causal = unwrap_model(strategy.module.model)
             hidden = strategy.module.compute_hidden_states(causal, single)
-            drawn.append(draw_labels(hidden, get_output_layer(causal), single.labels, _draw_uniforms(single, 5)))
+            samples = draw_labels(hidden, get_output_layer(causal), _draw_uniforms(single, 5))
+            drawn.append(samples.where(single.labels != IGNORE_INDEX, IGNORE_INDEX))
     number = sum(int((labels != IGNORE_INDEX).sum()) for labels in drawn)
     total = torch.zeros(())
     for (ids, _), labels in zip(rows, drawn, strict=True):

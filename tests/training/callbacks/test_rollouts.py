@@ -89,9 +89,7 @@ def train_online(
         (STEPS,),
         start_from,
     )
-    train_worker(
-        job, GivenData(lambda: (), None, rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size
-    )
+    train_worker(job, GivenData(rollouts=start), torch.device("cpu"), rank=rank, world_size=world_size)
 
 
 def online_config(model: Path, run_dir: Path, recorded: Path, *overrides: str) -> TrainConfig:
@@ -215,18 +213,22 @@ def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Pat
     assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/completions/mean_length"]
 
 
-@pytest.mark.parametrize("shares_prompts", [True, False])
+@pytest.mark.parametrize("shares_prefixes", [True, False])
 def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
-    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, shares_prompts: bool
+    alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, shares_prefixes: bool
 ) -> None:
     class Sizes(Callback):
         def after_step(self, run: Run, result: StepResult) -> None:
             run.log({"my/tokens": max(batch.num_tokens for batch in run.micro_batches)})
 
-    settings = [*OBJECTIVES["kl"], "data.max_seq_len=20", f"model.attention={'segments' if shares_prompts else 'sdpa'}"]
+    settings = [
+        *OBJECTIVES["kl"],
+        "data.max_seq_len=20",
+        f"model.attention={'segments' if shares_prefixes else 'sdpa'}",
+    ]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))
     sizes = [line["my/tokens"] for line in read_metrics(tmp_path) if "my/tokens" in line]
-    assert (max(sizes) > 20) == shares_prompts
+    assert (max(sizes) > 20) == shares_prefixes
     assert_same(tmp_path, alone("kl"))
 
 

@@ -1,12 +1,10 @@
 """A step whose data are late, or cannot be used."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.batch import PackedBatch
 from raylm.errors import DataError, LateDataError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.metrics import read_events
@@ -32,14 +30,13 @@ def make_job(config: TrainConfig) -> WorkerJob:
 def train_until_bad_data(rank: int, world_size: int, config: TrainConfig, bad_step: int) -> str:
     """Returns the error of a rank. Only the last rank has data that cannot be used."""
 
-    def read() -> Iterator[PackedBatch]:
-        for batch in ROWS.stream(make_plan(config, ROWS), 1, rank=rank, world=world_size):
-            if rank == world_size - 1 and batch.step == bad_step:
-                raise DataError("a.png", "cannot be read.", "Restore it.")
-            yield batch
+    def on_read(step: int) -> None:
+        if rank == world_size - 1 and step == bad_step:
+            raise DataError("a.png", "cannot be read.", "Restore it.")
 
+    data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
     with pytest.raises(LateDataError) as caught:
-        train_worker(make_job(config), GivenData(read), CPU, rank=rank, world_size=world_size)
+        train_worker(make_job(config), data, CPU, rank=rank, world_size=world_size)
     return str(caught.value)
 
 
@@ -61,15 +58,12 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
     config = make_config(tiny_model_dir, tmp_path, "training.max_steps=3")
     monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
 
-    def read() -> Iterator[PackedBatch]:
-        stream = list(ROWS.stream(make_plan(config, ROWS), 1))
-        yield from stream[:3]
-        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 0.01)  # for the second step
-        yield stream[3]
-        wait_until(lambda: read_events(tmp_path)[-1]["phase"] == batches.WAITING_PHASE, "the wait is shown")
-        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 600)
-        yield from stream[4:]
+    def on_read(step: int) -> None:
+        if step == 1:
+            wait_until(lambda: read_events(tmp_path)[-1]["phase"] == batches.WAITING_PHASE, "the wait is shown")
+        monkeypatch.setattr(batches, "_SHORT_WAIT_S", 0.01 if step == 0 else 600)  # for the next step
 
-    train_worker(make_job(config), GivenData(read), CPU, rank=0, world_size=1)
+    data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
+    train_worker(make_job(config), data, CPU, rank=0, world_size=1)
     phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
     assert phases == [("training", 0), (batches.WAITING_PHASE, 1), ("training", 1), ("saving", 3)]

@@ -1,7 +1,6 @@
 """Equivalent runs without Ray: accumulation, packing, resuming and evaluation."""
 
 import math
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,12 +9,10 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from raylm.data.batching.batch import collate
 from raylm.errors import TrainingError
 from raylm.models.load import load_model
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
 from raylm.runs.metrics import METRIC_NAMES
-from raylm.training.worker.batches import group_into_steps
 from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()
@@ -148,38 +145,3 @@ def test_a_non_finite_loss_stops_before_the_update(tiny_model_dir: Path, tmp_pat
         run_in_process(config, ROWS)
     for name, tensor in _weights(tmp_path).items():
         assert torch.isfinite(tensor).all() or "optimizer" not in name
-
-
-@pytest.mark.parametrize("start", [0, 3])
-@pytest.mark.parametrize("world_size", [1, 2, 3, 4, 5])
-def test_each_micro_batch_is_one_ranks_and_all_ranks_have_as_many(world_size: int, start: int) -> None:
-    """Six micro-batches per step, distributed in turn from the start step on."""
-    stream = [
-        replace(collate([np.full(3, 10 * step + number)], [np.ones(3, bool)]), step=step)
-        for step in range(start, 6)
-        for number in range(6)
-    ]
-    shares = [
-        list(
-            group_into_steps(
-                stream[rank::world_size],
-                micro_batches_per_step=6,
-                start_step=start,
-                rank=rank,
-                world_size=world_size,
-            )
-        )
-        for rank in range(world_size)
-    ]
-    assert {len(share) for share in shares} == {6 - start}
-    for number, step in enumerate(range(start, 6)):
-        batches = [batch for share in shares for batch in share[number]]
-        assert {len(share[number]) for share in shares} == {-(-6 // world_size)}
-        found = sorted(int(batch.input_ids[0, 0]) for batch in batches if batch.loss_tokens)
-        assert found == [10 * step + place for place in range(6)]
-
-
-def test_a_micro_batch_of_another_step_is_a_fault() -> None:
-    batch = replace(collate([np.ones(3, np.int32)], [np.ones(3, bool)]), step=1)
-    with pytest.raises(AssertionError, match="step 0"):
-        list(group_into_steps([batch], micro_batches_per_step=1, start_step=0))

@@ -1,0 +1,65 @@
+"""Prefix trees: sequences that start with the same tokens compute those tokens only once.
+
+A causal model's hidden states depend only on earlier tokens, so a system prompt, a tool list or a conversation's
+history has the same states wherever it opens a sequence. Once the sequences are sorted, each one needs to compute only
+what follows its common prefix with the previous one, which covers trees of any depth. models/attention/prefixes.py lets
+it attend to the rest. This generalizes the prompt sharing of arXiv:2410.20305.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixTree:
+    """Some sequences without their repeated prefixes. A branch is the end of a sequence that's left to compute."""
+
+    computed: np.ndarray
+    """(computed tokens,) int64: the branches' tokens, as indices into the concatenated sequences."""
+    sources: np.ndarray
+    """(tokens,) int64: for each token, the computed token that stands for it."""
+    branch_lengths: np.ndarray
+    """(branches,) int64. An exact copy of another sequence has no branch."""
+    paths: list[np.ndarray]
+    """For each branch, the computed tokens from the root to its end, which are the ones it attends to."""
+
+
+def build_prefix_tree(sequences: Sequence[np.ndarray]) -> PrefixTree:
+    """Returns the tree of one or more sequences of token ids. Its branches keep the sequences' order."""
+    lengths = np.array([len(ids) for ids in sequences])
+    boundaries = lengths.cumsum()[:-1]
+    originals = np.arange(lengths.sum())
+    by_sequence = np.split(originals, boundaries)  # views, so the loop writes to `originals`
+    previous = 0
+    for index, num_shared in sort_by_prefix(sequences):
+        by_sequence[index][:num_shared] = by_sequence[previous][:num_shared]
+        lengths[index] -= num_shared
+        previous = index
+    computed, sources = np.unique(originals, return_inverse=True)
+    paths = [path for path, length in zip(np.split(sources, boundaries), lengths, strict=True) if length]
+    return PrefixTree(computed, sources, lengths[lengths > 0], paths)
+
+
+def count_tree_tokens(sequences: Sequence[np.ndarray]) -> int:
+    """Returns the number of tokens that the sequences' tree computes."""
+    return sum(len(sequences[index]) - num_shared for index, num_shared in sort_by_prefix(sequences))
+
+
+def sort_by_prefix(sequences: Sequence[np.ndarray]) -> Iterator[tuple[int, int]]:
+    """Yields each sequence's index in sorted order, and the number of tokens it shares with the previous one.
+
+    sequences: token ids, all with the same dtype.
+    """
+    previous = np.zeros(0, np.int32)
+    for index in sorted(range(len(sequences)), key=lambda index: sequences[index].tobytes()):
+        yield index, count_common_prefix(previous, sequences[index])
+        previous = sequences[index]
+
+
+def count_common_prefix(first: np.ndarray, second: np.ndarray) -> int:
+    """Returns the number of tokens that two sequences both start with."""
+    length = min(len(first), len(second))
+    (differences,) = (first[:length] != second[:length]).nonzero()
+    return int(differences[0]) if len(differences) else length

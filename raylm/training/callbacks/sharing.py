@@ -1,0 +1,48 @@
+"""Tells the user what prefix sharing saves, or what its absence costs."""
+
+import logging
+
+from raylm.data.tokenization.table import TokenTable
+from raylm.models.structure import unwrap_model
+from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.training.sharing import find_obstacle, warn_about_split_turns
+
+logger = logging.getLogger(__name__)
+
+
+class SharingLog(Callback):
+    """Logs the share of tokens saved in the first step that saves any, and in all steps at the end. For rank 0."""
+
+    def __init__(self, first_window: TokenTable) -> None:
+        self._first_window = first_window
+        self._num_tokens = 0
+        self._num_saved = 0
+
+    def start(self, run: Run) -> None:
+        """Warns if split turns are expensive because the run can't share."""
+        self._first_step = run.step + 1
+        if run.config.objective.is_online:
+            return
+        module = run.strategy.module
+        obstacle = ""
+        if not module.shares_prefixes:
+            obstacle = find_obstacle(run.config, unwrap_model(module.model))
+            obstacle = obstacle or ("this model and its teacher" if run.config.objective.teacher else "this model")
+        warn_about_split_turns(self._first_window, obstacle)
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """Counts the step's tokens."""
+        num_saved = result.tokens - result.computed_tokens
+        if num_saved and not self._num_saved:
+            _log_saving(f"step {result.step}", num_saved, result.tokens)
+        self._num_tokens += result.tokens
+        self._num_saved += num_saved
+
+    def close(self, run: Run) -> None:
+        """Logs the total."""
+        if self._num_saved and run.step > self._first_step:
+            _log_saving(f"steps {self._first_step} to {run.step}", self._num_saved, self._num_tokens)
+
+
+def _log_saving(steps: str, num_saved: int, num_tokens: int) -> None:
+    logger.info("%s: shared prefixes saved %.0f%% of %s tokens", steps, 100 * num_saved / num_tokens, f"{num_tokens:,}")
