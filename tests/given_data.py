@@ -25,7 +25,7 @@ def build_table(rows: Iterable[dict[str, object]] = ()) -> TokenTable:
     return make_table([pa.Table.from_pylist(complete, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]
 
 
-@dataclass
+@dataclass(slots=True)
 class GivenData(WorkerData):
     first_window: TokenTable = field(default_factory=build_table)
     order: BatchOrder = field(default_factory=lambda: BatchOrder((), 1, 0, ()))
@@ -34,15 +34,15 @@ class GivenData(WorkerData):
     rollouts: Callable[[], object] | None = None
 
     def read_training(self, run: Run) -> Iterable[list[PackedBatch]]:
-        for batches in super().read_training(run):
+        for batches in WorkerData.read_training(self, run):
             self.on_read(batches[0].step)
             yield batches
 
     def read_evaluation(self, run: Run) -> Iterable[PackedBatch]:
-        return self.evaluation() if callable(self.evaluation) else super().read_evaluation(run)
+        return self.evaluation() if callable(self.evaluation) else WorkerData.read_evaluation(self, run)
 
     def _iter_evaluation(self) -> Iterable[object]:
-        return () if callable(self.evaluation) else super()._iter_evaluation()
+        return () if callable(self.evaluation) else WorkerData._iter_evaluation(self)
 
     def start_collector(self, run: Run) -> object:
         return self.rollouts()

@@ -249,7 +249,7 @@ def test_prefix_trees_change_no_output_or_gradient(attention: str, feature: str,
 
 
 def shares_with_misaligned_kernel(rank: int, world_size: int) -> bool:
-    """Returns whether a model shares prefixes if the causal mask of the kernel starts at the first key of a sequence."""
+    """Returns whether a model shares prefixes if the kernel's causal mask starts at a sequence's first key."""
     from unittest import mock
 
     from raylm.objectives.module import try_prefix_sharing, verify_model_outputs

@@ -81,3 +81,15 @@ def test_fractions_use_every_sequence_equally_often(weight: float, epochs: int, 
     assert set(sum(uses)) == {round(weight * epochs)}
     assert {int(part.sum()) for epoch in uses for part in epoch.reshape(2, 100)} == {round(100 * weight)}
     assert uses[0].tolist() != uses[1].tolist()
+
+
+@pytest.mark.parametrize("packing", [True, False])
+def test_the_turns_of_a_conversation_are_packed_and_weighted_together(packing: bool) -> None:
+    """Four conversations, of which one is longer than a packed sequence. Each is used 1.5 times per epoch."""
+    lengths = np.array([6, 0, 0, 7, 30, 0, 8, 0])
+    weights = SourceWeights(np.zeros(8, int), np.array([1.5]))
+    packed = []
+    for epoch in range(2):
+        plan = plan_epoch(lengths, max_seq_len=10, packing=packing, shuffle=True, seed=0, epoch=epoch, weights=weights)
+        packed += [members.tolist() for members in np.split(plan.sequences, plan.offsets[1:-1])]
+    assert sorted(packed) == sorted([[0, 1, 2], [3], [4, 5], [6, 7]] * 3)

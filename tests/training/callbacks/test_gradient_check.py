@@ -93,7 +93,7 @@ def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -
         _check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
 
 
-@pytest.mark.parametrize(("fault", "settings"), [("scale", []), ("shared", ["objective.name=simpo"])])
+@pytest.mark.parametrize(("fault", "settings"), [("scale", []), ("shared", []), ("shared", ["objective.name=simpo"])])
 def test_faulty_attention_stops_the_run_and_the_advice_works(
     fault: str, settings: list[str], tiny_model_dir: Path, tmp_path: Path
 ) -> None:

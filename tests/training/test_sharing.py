@@ -1,0 +1,189 @@
+"""Runs on conversations whose template rewrites earlier turns, compared with eager attention on separate sequences."""
+
+import json
+import logging
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import raylm
+from raylm.config.train import TrainConfig
+from raylm.runs.metrics import read_metrics
+from raylm.runs.row_log import TRAINED
+from raylm.runs.run_dir import RunDir
+from raylm.training.callbacks import Callback, Run, StepResult
+from raylm.training.callbacks.load import add_callbacks
+from raylm.training.datasets import PreparedData, prepare_data
+from raylm.training.job import WorkerJob
+from raylm.training.resolve import resolve
+from raylm.training.worker.data import WorkerData
+from raylm.training.worker.main import train_worker
+from tests.in_process import train
+from tests.ranks import Ranks
+from tests.training.support import CPU, make_config
+
+TEMPLATE = (
+    "{% for message in messages %}<|im_start|>{{ message.role }}\n"
+    "{% if loop.last and message.role == 'assistant' %}#{% endif %}{{ message.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+"""Like Qwen3's empty thinking block, the # appears only in the last turn."""
+NUM_TURNS = (6, 1, 3, 1, 4, 2, 5, 1)
+MAX_SEQ_LEN = 176
+Configure = Callable[..., TrainConfig]
+
+
+@pytest.fixture(scope="module")
+def configure(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Configure:
+    folder = tmp_path_factory.mktemp("conversations")
+    (folder / "template.jinja").write_text(TEMPLATE)
+    with (folder / "chats.jsonl").open("w") as file:
+        for row, num_turns in enumerate(NUM_TURNS):
+            messages = []
+            for turn in range(num_turns):
+                messages.append({"role": "user", "content": f"{row}+{turn}"})
+                messages.append({"role": "assistant", "content": f"{row + turn:04}"})
+            print(json.dumps({"messages": messages}), file=file)
+    settings = [f"data.{name}={folder}/chats.jsonl" for name in ("train", "eval")]
+    settings += [f"data.template={folder}/template.jinja", f"data.max_seq_len={MAX_SEQ_LEN}"]
+    settings += ["training.global_batch_size=2", "training.num_epochs=1", "optimizer.name=sgd"]
+    return lambda *more: make_config(tiny_model_dir, tmp_path_factory.mktemp("run"), *settings, *more)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _short_samples() -> object:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raylm.models.greedy.MAX_TOKENS", 2)
+        yield
+
+
+@pytest.fixture(scope="module")
+def unshared(configure: Configure) -> Path:
+    return Path(train(configure("model.attention=eager")).run_dir)
+
+
+@pytest.fixture(scope="module")
+def shared(configure: Configure) -> Path:
+    return Path(train(configure()).run_dir)
+
+
+def prepare(config: TrainConfig) -> PreparedData:
+    return prepare_data(resolve(config), Path(config.run.dir), Path(config.run.dir, "scratch"))
+
+
+def read_curve(run_dir: Path | str, metric: str) -> list[float]:
+    return [line[metric] for line in read_metrics(Path(run_dir)) if metric in line]
+
+
+def read_rows(run_dir: Path | str) -> np.ndarray:
+    records = [np.fromfile(file, TRAINED) for file in RunDir(Path(run_dir)).rows.glob("*/0*")]
+    return np.sort(np.concatenate(records), order=["step", "row"])
+
+
+def assert_same_run(actual: Path | str, expected: Path | str) -> None:
+    for metric in ("train/loss", "train/grad_norm", "train/tokens", "eval/loss", "eval/loss_tokens"):
+        assert read_curve(actual, metric) == pytest.approx(read_curve(expected, metric), rel=1e-4), metric
+    assert read_rows(actual)[["step", "row"]].tolist() == read_rows(expected)[["step", "row"]].tolist()
+    assert read_rows(actual)["loss"] == pytest.approx(read_rows(expected)["loss"], rel=1e-4)
+
+
+def test_sharing_changes_only_the_work(shared: Path, unshared: Path) -> None:
+    assert_same_run(shared, unshared)
+    assert read_curve(unshared, "train/computed_tokens") == read_curve(unshared, "train/tokens")
+    for metric in ("train/computed_tokens", "train/flops"):
+        assert sum(read_curve(shared, metric)) < 0.7 * sum(read_curve(unshared, metric))
+    assert len({row.loss for row in raylm.explain(shared, row="chats.jsonl:1")}) == NUM_TURNS[0]
+
+
+def test_a_conversation_is_in_one_step_even_if_it_needs_several_passes(configure: Configure, shared: Path) -> None:
+    assert prepare(configure()).table.unit_lengths.max() > MAX_SEQ_LEN
+    records = read_rows(shared)
+    assert len(set(records["step"])) > 1
+    for row, num_turns in enumerate(NUM_TURNS):
+        steps = records["step"][records["row"]["index"] == row]
+        assert (len(steps), len(set(steps))) == (num_turns, 1)
+
+
+def test_the_pieces_of_a_long_text_are_not_a_unit(configure: Configure, tmp_path: Path) -> None:
+    (tmp_path / "book.jsonl").write_text(json.dumps({"text": " ".join(map(str, range(300)))}))
+    table = prepare(configure(f"data.train={tmp_path}/book.jsonl")).table
+    assert len(table.lengths) > 2
+    assert table.unit_lengths.tolist() == table.lengths.tolist()
+
+
+class CountPasses(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        assert len(set(run.strategy.gather(len(run.micro_batches)))) == 1
+        assert max(batch.num_computed_tokens for batch in run.micro_batches) <= MAX_SEQ_LEN
+        saved = run.strategy.gather(sum(batch.num_tokens - batch.num_computed_tokens for batch in run.micro_batches))
+        run.log({"my/imbalance": max(saved) - min(saved), "my/passes": len(run.micro_batches)})
+
+
+def train_rank(rank: int, world_size: int, job: WorkerJob, data: WorkerData) -> None:
+    train_worker(job, data, CPU, rank=rank, world_size=world_size)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "training.strategy=fsdp training.gradient_checkpointing=true",
+        "training.strategy=deepspeed deepspeed.stage=3 training.check_gradients=true",
+        "training.strategy=deepspeed deepspeed.stage=2 deepspeed.offload_optimizer=true",
+        "training.strategy=fsdp training.sequence_parallel_size=2 model.attention=segments",
+    ],
+)
+def test_two_ranks_that_share_different_amounts_match_one_worker(
+    settings: str, configure: Configure, unshared: Path, pool: Ranks
+) -> None:
+    """The settings promise one pass per rank, but some steps need more."""
+    config = add_callbacks(configure("cluster.num_workers=2", *settings.split()), [CountPasses()])
+    data = prepare(config)
+    job = WorkerJob(config, RunDir(Path(config.run.dir)), data.order.num_steps, data.order.steps_per_epoch, None)
+    pool.run(2, train_rank, job, WorkerData(data.table, data.order, evaluation=data.evaluation))
+    assert_same_run(config.run.dir, unshared)
+    assert max(read_curve(config.run.dir, "my/passes")) > 1
+    assert any(read_curve(config.run.dir, "my/imbalance")) == ("sequence_parallel" not in settings)
+
+
+class StopAfterOneStep(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.stop("enough")
+
+
+def test_resuming_is_exact(configure: Configure, shared: Path) -> None:
+    config = configure("training.resume=auto")
+    train(config, callbacks=[StopAfterOneStep()])
+    train(config)
+    assert read_rows(config.run.dir).tolist() == read_rows(shared).tolist()
+
+
+@pytest.mark.parametrize("packing", ["true", "false"])
+def test_the_plan_and_the_log_show_the_saving(
+    packing: str, configure: Configure, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = configure(f"data.packing={packing}")
+    plan = raylm.plan(config, tokens_per_second=1000)
+    with caplog.at_level(logging.INFO, "raylm"):
+        train(config)
+    computed = sum(read_curve(config.run.dir, "train/computed_tokens"))
+    saving = 1 - computed / sum(read_curve(config.run.dir, "train/tokens"))
+    assert (plan.examples, plan.sequences) == (len(NUM_TURNS), sum(NUM_TURNS))
+    assert plan.computed_tokens == pytest.approx(computed, abs=2)
+    assert plan.flops == pytest.approx(sum(read_curve(config.run.dir, "train/flops")), rel=0.01)
+    assert f"saves {saving:.0%} of the tokens" in str(plan)
+    assert f"steps 1 to {plan.steps}: shared prefixes saved {saving:.0%}" in caplog.text
+    assert "rewrites earlier turns" not in caplog.text
+
+
+@pytest.mark.parametrize("advice", [None, "data.loss_on=last_assistant", "data.template=chatml"])
+def test_a_run_that_cannot_share_is_warned_and_the_advice_works(
+    advice: str | None, configure: Configure, caplog: pytest.LogCaptureFixture
+) -> None:
+    config = configure("loss.neftune_alpha=5", "training.max_steps=1", *filter(None, [advice]))
+    train(config)
+    warnings = re.findall(r"up to 2\.\d times .* shared with loss\.neftune_alpha", caplog.text)
+    assert len(warnings) == (0 if advice else 1)
+    assert read_curve(config.run.dir, "train/computed_tokens") == read_curve(config.run.dir, "train/tokens")
