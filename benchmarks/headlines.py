@@ -26,16 +26,20 @@ class Headline:
 
 HEADLINES = (
     Headline(
-        title="Supervised fine-tuning",
+        title="Supervised fine-tuning on tool calls",
         script="sft_throughput",
-        quantity="tokens/s",
+        quantity="conversations/s, tool-calls",
         better="higher",
         other="TRL",
-        measured="Both train all weights of SmolLM2-135M on GSM8K conversations, packed into up to 1,024 tokens.",
-        depends_on_cpu="yes",
-        reason="On a CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed "
-        "conversations and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere. Its "
-        "fused loss, here and in DPO and GRPO, also needs a GPU.",
+        measured="Both train a 12M-parameter Llama on the same generated tool calls, where 85% of each conversation is "
+        "a shared system prompt and tool list. That's the most favorable of three datasets: the details also cover "
+        "long agent conversations and data with nothing shared.",
+        depends_on_cpu="partly",
+        reason="On any device, raylm computes a shared prefix once per forward pass, while TRL computes it for every "
+        "conversation, so the computed token counts carry over to GPUs. Any lead beyond those counts doesn't: on a "
+        "CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed conversations "
+        "and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere. Its fused loss, "
+        "here and in DPO and GRPO, also needs a GPU.",
     ),
     Headline(
         title="DPO",

@@ -21,13 +21,30 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, Program, compute_rate, end_turn, start_sides, summarize_rounds, take_turns
 
+SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 METHODS = ("full fine-tuning", "LoRA", "LISA")
 RATES = {"full fine-tuning": 2e-5, "LoRA": 2e-4, "LISA": 5e-5}
 
 
+def _load_conversations(count: int) -> list[tuple[str, str]]:
+    """Questions and answers; 138 tokens on average with GSM8K, alike when made up."""
+    shared = os.environ.get("RAYLM_SHARED")
+    if shared:
+        rows = json.loads((Path(shared) / "gsm8k_train_alpaca_format.json").read_text())
+        return [(row["instruction"], row["output"]) for row in rows[:count]]
+    text = "the sum of two numbers is found by adding them and checking each step with care"
+    words = text.split()
+    return [
+        (
+            " ".join(words[(i * 7 + k) % len(words)] for k in range(30 + i % 40)),
+            " ".join(words[(i * 3 + k) % len(words)] for k in range(40 + i % 60)),
+        )
+        for i in range(count)
+    ]
+
+
 def _batches(folder: str, tokens: int) -> Iterator[Any]:
     """Conversations of about `tokens` tokens together, the loss on answers; the first ones are for evaluation."""
-    from benchmarks.sft_throughput import conversations
     from raylm.data.batching.batch import collate
     from raylm.data.templates.resolve import load_chat_template
     from raylm.data.tokenization.encoder import Encoder
@@ -38,7 +55,7 @@ def _batches(folder: str, tokens: int) -> Iterator[Any]:
     encoder = Encoder(tokenizer)
     ids: list[Any] = []
     masks: list[Any] = []
-    for question, answer in conversations(5000):
+    for question, answer in _load_conversations(5000):
         turns = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
         row: Any = encoder.encode(template.render({"messages": turns}).sequences)[0]
         if ids and sum(map(len, ids)) + len(row.input_ids) > tokens:
@@ -53,7 +70,6 @@ def _work(method: str, options: argparse.Namespace) -> None:
     """Trains with one method. The last turn reports the held-out loss before and after the training."""
     import torch
 
-    from benchmarks.sft_throughput import SMOLLM2
     from raylm.config.shared import ModelConfig
     from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
     from raylm.models.folder import resolve_model_folder

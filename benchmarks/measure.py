@@ -39,7 +39,7 @@ RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
-    "sft_throughput": "--precision fp32 --rounds 3 --steps 2 --rows 1",
+    "sft_throughput": "--precision fp32 --rounds 3 --model 12m",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
@@ -65,7 +65,7 @@ RUNS = {
     "speculation": "--quick --concurrencies 1 16",
 }
 """Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
-OPTIONAL_DATA = ("sft_throughput", "alignment_vs_trl", "lisa_memory", "tokenizing")
+OPTIONAL_DATA = ("alignment_vs_trl", "lisa_memory", "tokenizing")
 """Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
 MARGIN = 1.05
 """Without it, equal sides would have a winner in a quarter of all comparisons of three rounds."""

@@ -1,13 +1,19 @@
-"""Compares the speed of supervised fine-tuning with raylm's training loop and with TRL's SFTTrainer.
+"""Compares supervised fine-tuning in raylm and TRL on three generated datasets: computed tokens and speed.
 
-Both train the same model on the same conversations, with the same precision, the same loss mask (answer and end token),
-packed rows of 1,024 tokens, fused AdamW, no gradient checkpointing, and the same number of threads. TRL packs without
-padding, and uses SDPA. Each has its own process, and they take turns (rounds.py). The first step is not counted. The
-last line of stdout is one JSON object.
+    python benchmarks/sft_throughput.py [--dataset NAME] [--only tokens|speed] [--model 12m] [--rounds 3]
 
-    python benchmarks/sft_throughput.py [--model smollm2|45m] [--precision fp32|bf16] [--rounds 3] [--steps 2]
+The datasets (sft_data.py) are short tool calls that share a tool list, long agent conversations that share a policy and
+a tool list, and questions that share nothing. Like Qwen3's, the chat template rewrites earlier turns. Both sides put
+the loss on every assistant turn: TRL renders a conversation once, and raylm trains each turn as it appears at
+inference, with its empty thinking block.
 
-RAYLM_SHARED can name a folder with gsm8k_train_alpaca_format.json. Otherwise, conversations are generated.
+Computed tokens are counted for one epoch without running the model, so they hold on any device. Speed is measured on a
+smaller sample, with agent conversations at an eighth of their length. A round is one epoch over the same conversations,
+after a warm-up epoch. Both sides use 8 packed sequences per step, no padding, fused AdamW, no gradient checkpointing
+and all cores. TRL uses SDPA. Each side has its own process, and they take turns (rounds.py).
+
+The model is a Llama with random weights and a small vocabulary. A real vocabulary would make the output layer most of
+so small a model, and on a CPU only raylm skips that layer for prompts. The last line of stdout is one JSON object.
 """
 
 import argparse
@@ -16,201 +22,249 @@ import os
 import sys
 import tempfile
 import time
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+import raylm
 from benchmarks.rounds import NUM_ROUNDS, Program, compute_rate, end_turn, start_sides, summarize_rounds, take_turns
+from benchmarks.sft_data import (
+    VOCAB_SIZE,
+    Workload,
+    generate_agent_conversation,
+    generate_question,
+    generate_tool_call,
+    save_tokenizer,
+)
 
-ROW = 1024
-SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
+if TYPE_CHECKING:
+    from trl import SFTTrainer
+
+GLOBAL_BATCH_SIZE = 8
+LEARNING_RATE = 2e-5
+MODELS = {"tiny": (64, 1), "12m": (512, 4), "1b": (2048, 22)}
+"""Hidden size and number of decoder blocks."""
+DATASETS = {
+    "tool-calls": Workload(generate_row=generate_tool_call, num_rows=256, max_seq_len=1024),
+    "agents": Workload(generate_row=generate_agent_conversation, num_rows=50, max_seq_len=16384),
+    "nothing-shared": Workload(generate_row=generate_question, num_rows=512, max_seq_len=1024),
+}
+"""Each takes fewer than 32 steps, so `raylm.plan` plans all of its passes instead of a sample."""
+TIMED_SAMPLES = {
+    "tool-calls": replace(DATASETS["tool-calls"], num_rows=16),
+    "agents": Workload(generate_row=partial(generate_agent_conversation, scale=1 / 8), num_rows=15, max_seq_len=2048),
+    "nothing-shared": replace(DATASETS["nothing-shared"], num_rows=56),
+}
+"""Each fills one of TRL's steps."""
 
 
-def conversations(count: int) -> list[tuple[str, str]]:
-    """Questions and answers; 138 tokens on average with GSM8K, alike when made up."""
-    shared = os.environ.get("RAYLM_SHARED")
-    if shared:
-        rows = json.loads((Path(shared) / "gsm8k_train_alpaca_format.json").read_text())
-        return [(row["instruction"], row["output"]) for row in rows[:count]]
-    text = "the sum of two numbers is found by adding them and checking each step with care"
-    words = text.split()
-    return [
-        (
-            " ".join(words[(i * 7 + k) % len(words)] for k in range(30 + i % 40)),
-            " ".join(words[(i * 3 + k) % len(words)] for k in range(40 + i % 60)),
-        )
-        for i in range(count)
-    ]
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """What both sides train. scratch: an empty folder for a side's files."""
+
+    model: Path
+    workload: Workload
+    scratch: Path
+    precision: str = "fp32"
+    num_epochs: int = 1
 
 
-def model_folder(name: str, scratch: Path) -> str:
-    """The folder of a benchmark model: SmolLM2, or a 45M-parameter Llama with SmolLM2's tokenizer."""
+@dataclass
+class EpochClock:
+    """Adds up the step times, and ends the side's turn after each epoch."""
+
+    setup: Setup
+    seconds: float = 0.0
+
+    def add_step(self, seconds: float, *, step: int, num_steps: int) -> None:
+        """Records a step, counted from 1, of a run with `num_steps` steps."""
+        steps_per_epoch, remainder = divmod(num_steps, self.setup.num_epochs)
+        assert not remainder, "epochs differ in length"
+        self.seconds += seconds
+        if step % steps_per_epoch == 0:
+            end_turn({"seconds": self.seconds, "conversations": self.setup.workload.num_rows, "steps": steps_per_epoch})
+            self.seconds = 0.0
+
+
+def save_model(size: str, folder: Path) -> None:
+    """Saves a Llama with random weights, and the tokenizer."""
     import torch
-    from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
+    from transformers import LlamaConfig, LlamaForCausalLM
 
-    from raylm.models.folder import resolve_model_folder
-
-    smollm2 = resolve_model_folder(SMOLLM2)
-    if name == "smollm2":
-        return smollm2
-    target = scratch / name
-    if not target.is_dir():
-        torch.manual_seed(0)
-        config = LlamaConfig(
-            vocab_size=49152,
-            hidden_size=512,
-            intermediate_size=1376,
-            num_hidden_layers=6,
-            num_attention_heads=8,
-            num_key_value_heads=8,
-            max_position_embeddings=2048,
-            tie_word_embeddings=True,
-        )
-        LlamaForCausalLM(config).save_pretrained(target)
-        AutoTokenizer.from_pretrained(smollm2).save_pretrained(target)
-    return str(target)
-
-
-def run_raylm(folder: str, precision: str, steps: int, rows: int) -> None:
-    """Trains with raylm's training step on packed rows of the conversations."""
-    import numpy as np
-    import torch
-
-    from raylm.config.shared import ModelConfig
-    from raylm.config.trainer import OptimizerConfig
-    from raylm.data.batching.batch import collate
-    from raylm.data.batching.packing import plan_epoch
-    from raylm.data.templates.resolve import load_chat_template
-    from raylm.data.tokenization.encoder import Encoder
-    from raylm.models.load import load_model
-    from raylm.models.tokenizer import load_tokenizer
-    from raylm.objectives.module import LossModule
-    from raylm.optim.build import build_optimizer
-    from raylm.training.step import train_step
-    from raylm.training.strategies.single import SingleStrategy
-    from raylm.utils.device import keep_freed_memory
-
-    keep_freed_memory()
-    torch.set_num_threads(os.cpu_count() or 1)
-    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    tokenizer = load_tokenizer(folder)
-    template = load_chat_template("auto", tokenizer, folder)
-    chats: list[Any] = [
-        [{"role": "user", "content": q}, {"role": "assistant", "content": a}]
-        for q, a in conversations(rows * steps * 12)
-    ]
-    encoded: list[Any] = Encoder(tokenizer).encode(
-        [sequence for chat in chats for sequence in template.render({"messages": chat}).sequences]
+    hidden_size, num_blocks = MODELS[size]
+    config = LlamaConfig(
+        vocab_size=VOCAB_SIZE,
+        hidden_size=hidden_size,
+        intermediate_size=hidden_size * 11 // 4,
+        num_hidden_layers=num_blocks,
+        num_attention_heads=max(4, hidden_size // 64),
+        num_key_value_heads=max(1, hidden_size // 256),
+        max_position_embeddings=16384,
+        tie_word_embeddings=True,
     )
-    tokens = [row for row in encoded if len(row.input_ids) <= ROW]
-    lengths = np.array([len(row.input_ids) for row in tokens], np.int32)
-    plan = plan_epoch(lengths, max_seq_len=ROW, packing=True, shuffle=True, seed=0, epoch=0)
-    module = LossModule(load_model(ModelConfig(path=folder), device, precision=precision))
-    module.train()
-    optimizer = OptimizerConfig(learning_rate=2e-5)
-    strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), device)
-    for step in range(steps):
-        batches = []
-        for place in range(rows):
-            members = plan.get_sequences(step * rows + place, 1)
-            batches.append(collate([tokens[m].input_ids for m in members], [tokens[m].loss_mask for m in members]))
-        started = time.perf_counter()
-        output = train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)
-        end_turn({"seconds": time.perf_counter() - started, "tokens": output.tokens, "loss": output.loss})
+    torch.manual_seed(0)
+    LlamaForCausalLM(config).save_pretrained(folder)
+    save_tokenizer(folder)
 
 
-def run_trl(folder: str, precision: str, steps: int, rows: int) -> None:
-    """Trains with TRL's SFTTrainer: packing without padding, completion loss."""
+def configure_raylm(setup: Setup) -> dict[str, object]:
+    """Writes the dataset to a file, and returns the run's settings."""
+    data = setup.scratch / "train.jsonl"
+    data.write_text("".join(f"{json.dumps(row)}\n" for row in setup.workload.generate_rows()))
+    return {
+        "model.path": setup.model,
+        "data.train": data,
+        "data.max_seq_len": setup.workload.max_seq_len,
+        "data.packing": True,
+        "training.global_batch_size": GLOBAL_BATCH_SIZE,
+        "training.num_epochs": setup.num_epochs,
+        "training.precision": setup.precision,
+        "training.gradient_checkpointing": False,
+        "optimizer.learning_rate": LEARNING_RATE,
+        "schedule.name": "constant",
+        "export.enabled": False,
+        "run.dir": setup.scratch / "run",
+    }
+
+
+def build_trl_trainer(setup: Setup) -> "SFTTrainer":
+    """Returns TRL's trainer, with its dataset tokenized and packed."""
     import torch
     from datasets import Dataset
-    from transformers import TrainerCallback
     from trl import SFTConfig, SFTTrainer
+
+    config = SFTConfig(
+        output_dir=str(setup.scratch / "trl"),
+        max_length=setup.workload.max_seq_len,
+        packing=True,
+        packing_strategy="bfd",
+        padding_free=True,
+        assistant_only_loss=True,
+        per_device_train_batch_size=1,
+        gradient_accumulation_steps=GLOBAL_BATCH_SIZE,
+        num_train_epochs=setup.num_epochs,
+        gradient_checkpointing=False,
+        bf16=setup.precision == "bf16",
+        optim="adamw_torch_fused",
+        learning_rate=LEARNING_RATE,
+        lr_scheduler_type="constant",
+        save_strategy="no",
+        report_to="none",
+        use_cpu=not torch.cuda.is_available(),
+        model_init_kwargs={"dtype": "float32", "attn_implementation": "sdpa"},
+        seed=0,
+    )
+    dataset = Dataset.from_list(setup.workload.generate_rows())
+    return SFTTrainer(model=str(setup.model), train_dataset=dataset, args=config)
+
+
+def count_tokens(model: Path, workload: Workload) -> dict[str, float]:
+    """Returns the tokens that each side computes in one epoch."""
+    with tempfile.TemporaryDirectory() as scratch:
+        setup = Setup(model=model, workload=workload, scratch=Path(scratch))
+        plan = raylm.plan(configure_raylm(setup))
+        trl_tokens = sum(len(row["input_ids"]) for row in build_trl_trainer(setup).train_dataset)
+    assert not plan.rejected, plan.rejected
+    return {
+        "computed tokens, raylm": plan.computed_tokens,
+        "computed tokens, TRL": trl_tokens,
+        "raylm / TRL": plan.computed_tokens / trl_tokens,
+        "raylm without sharing / TRL": plan.tokens / trl_tokens,
+    }
+
+
+def run_raylm(setup: Setup) -> None:
+    """Trains the way `raylm train` does."""
+    from raylm.config.train import TrainConfig
+    from raylm.data.sources.objects import load_with_objects
+    from raylm.training.run import run_training
+
+    clock = EpochClock(setup)
+
+    class Timer(raylm.Callback):
+        def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
+            clock.add_step(result.seconds, step=result.step, num_steps=run.job.num_steps)
+
+    loaded = load_with_objects(TrainConfig, configure_raylm(setup), {"training.callbacks": [Timer()]})
+    run_training(loaded, owns_process=True)
+
+
+def run_trl(setup: Setup) -> None:
+    """Trains with TRL's SFTTrainer."""
+    import torch
+    from transformers import TrainerCallback
 
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()  # as raylm's workers do
     torch.set_num_threads(os.cpu_count() or 1)
+    clock = EpochClock(setup)
+    trainer = build_trl_trainer(setup)
 
-    class Clock(TrainerCallback):
-        earlier_tokens = 0
-
-        def on_step_begin(self, *arguments: Any, **others: Any) -> None:
+    class Timer(TrainerCallback):
+        def on_step_begin(self, *arguments: object, **others: object) -> None:
             self.started = time.perf_counter()
 
-        def on_step_end(self, *arguments: Any, **others: Any) -> None:
-            self.seconds = time.perf_counter() - self.started
+        def on_step_end(self, *arguments: object, **others: object) -> None:
+            if torch.cuda.is_available():
+                torch.cuda.synchronize()
+            seconds = time.perf_counter() - self.started
+            clock.add_step(seconds, step=trainer.state.global_step, num_steps=trainer.state.max_steps)
 
-        def on_log(self, arguments: Any, state: Any, control: Any, logs: Any = None, **others: Any) -> None:
-            if logs and "loss" in logs:
-                tokens = logs["num_tokens"] - self.earlier_tokens
-                self.earlier_tokens = logs["num_tokens"]
-                end_turn({"seconds": self.seconds, "tokens": tokens, "loss": float(logs["loss"])})
+    trainer.add_callback(Timer())
+    trainer.train()
 
-    dataset = Dataset.from_list(
-        [
-            {"prompt": [{"role": "user", "content": q}], "completion": [{"role": "assistant", "content": a}]}
-            for q, a in conversations(rows * steps * 12)
-        ]
-    )
-    with tempfile.TemporaryDirectory() as output:
-        trainer = SFTTrainer(
-            model=folder,
-            train_dataset=dataset,
-            callbacks=[Clock()],
-            args=SFTConfig(
-                output_dir=output,
-                max_length=ROW,
-                packing=True,
-                packing_strategy="bfd",
-                padding_free=True,
-                completion_only_loss=True,
-                per_device_train_batch_size=1,
-                gradient_accumulation_steps=rows,
-                gradient_checkpointing=False,
-                bf16=precision == "bf16",
-                optim="adamw_torch_fused",
-                learning_rate=2e-5,
-                lr_scheduler_type="constant",
-                max_grad_norm=1.0,
-                max_steps=steps,
-                logging_steps=1,
-                save_strategy="no",
-                report_to="none",
-                use_cpu=not torch.cuda.is_available(),
-                dataloader_num_workers=0,
-                model_init_kwargs={"dtype": "float32", "attn_implementation": "sdpa"},
-                seed=0,
-            ),
-        )
-        trainer.train()
+
+SIDES = {"raylm": run_raylm, "TRL": run_trl}
+
+
+def measure_speed(model: Path, dataset: str, num_rounds: int) -> dict[str, list[float]]:
+    """Returns each side's conversations per second in each round."""
+    command = [__file__, *sys.argv[1:], "--dataset", dataset, "--side"]
+    programs = {name: Program([*command, name, str(model)], has_passive_threads=name == "raylm") for name in SIDES}
+    with start_sides(programs) as sides:
+        results = take_turns({name: partial(side.take_steps, 1) for name, side in sides.items()}, num_rounds)
+    return summarize_rounds(results, partial(compute_rate, amount="conversations"))
+
+
+def compare(options: argparse.Namespace, model: Path) -> dict[str, object]:
+    """Returns the token counts and speeds that the options ask for."""
+    counts = {}
+    rounds = {}
+    for name in [options.dataset] if options.dataset else DATASETS:
+        if options.only != "speed":
+            counts[name] = count_tokens(model, DATASETS[name])
+            counts[f"{name}, timed sample"] = count_tokens(model, TIMED_SAMPLES[name])
+        if options.only != "tokens":
+            rounds[f"conversations/s, {name}"] = measure_speed(model, name, options.rounds)
+    return {**counts, "rounds": rounds}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", choices=["smollm2", "45m"], default="smollm2")
-    parser.add_argument("--precision", choices=["fp32", "bf16"], default="fp32", help="of both")
+    parser.add_argument("--dataset", choices=DATASETS, help="default: all three")
+    parser.add_argument("--only", choices=["tokens", "speed"], help="default: both")
+    parser.add_argument("--model", choices=MODELS, default="12m")
+    parser.add_argument("--precision", choices=["fp32", "bf16"], default="fp32", help="for both sides")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
-    parser.add_argument("--steps", type=int, default=2, help="optimizer steps per round")
-    parser.add_argument("--rows", type=int, default=2, help="packed rows of 1,024 tokens per step")
     parser.add_argument("--side", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    trainers = {"raylm": run_raylm, "TRL": run_trl}
-    if options.side:
-        name, folder = options.side
-        trainers[name](folder, options.precision, 1 + options.rounds * options.steps, options.rows)
-        return
     with tempfile.TemporaryDirectory() as scratch:
-        folder = model_folder(options.model, Path(scratch))
-        programs = {
-            name: Program([__file__, *sys.argv[1:], "--side", name, folder], has_passive_threads=name == "raylm")
-            for name in trainers
-        }
-        with start_sides(programs) as sides:
-            turns = {name: partial(side.take_steps, options.steps) for name, side in sides.items()}
-            results = take_turns(turns, options.rounds)
-    rates = summarize_rounds(results, partial(compute_rate, amount="tokens"))
-    print(json.dumps({"rounds": {"tokens/s": rates}}))
+        if options.side:
+            name, model = options.side
+            setup = Setup(
+                model=Path(model),
+                workload=TIMED_SAMPLES[options.dataset],
+                scratch=Path(scratch),
+                precision=options.precision,
+                num_epochs=1 + options.rounds,
+            )
+            SIDES[name](setup)
+        else:
+            save_model(options.model, Path(scratch))
+            print(json.dumps(compare(options, Path(scratch))))
 
 
 if __name__ == "__main__":

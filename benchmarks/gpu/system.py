@@ -22,7 +22,7 @@ def main() -> None:
     size = parser.parse_args().size
     commands = {
         "strategies": ["gpu/train.py", "--size", size, "--methods", "ddp,fsdp,full,lora,lisa", "--steps", "6"],
-        "trl": ["sft_throughput.py", "--precision", "bf16", "--model", "45m" if size == "tiny" else "smollm2"],
+        "trl": ["sft_throughput.py", "--precision", "bf16", "--model", "tiny" if size == "tiny" else "1b"],
         "vllm": ["serve_overhead.py", "--rounds", "1", "--model", "tiny"],
     }
     failed = []
