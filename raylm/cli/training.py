@@ -37,7 +37,6 @@ def add(commands: Commands) -> None:
     plan.add_argument(
         "--tokens-per-second", type=float, metavar="X", help="measured throughput of all ranks, to estimate the time"
     )
-    plan.add_argument("--utilization", type=float, default=0.4, metavar="X", help="MFU to assume (default 0.4)")
     plan.add_argument("--memory-gib", type=float, metavar="X", help="memory per rank (default: that of this machine)")
     add_overrides(plan)
     sweep = add_command(commands, "sweep", _sweep, "search for the best hyperparameters with Ray Tune")
@@ -109,7 +108,6 @@ def _plan(options: Namespace) -> int:
         options.config,
         options.overrides,
         tokens_per_second=options.tokens_per_second,
-        utilization=options.utilization,
         memory_gib=options.memory_gib,
     )
     if options.json:

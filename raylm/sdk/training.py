@@ -77,7 +77,6 @@ def plan(
     overrides: Overrides = (),
     *,
     tokens_per_second: float | None = None,
-    utilization: float = 0.4,
     memory_gib: float | None = None,
 ) -> Plan:
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
@@ -87,8 +86,7 @@ def plan(
     Args:
         config: A YAML file, a mapping or a `TrainConfig`.
         overrides: Settings that replace those of `config`, as in `train`.
-        tokens_per_second: Measured throughput of all ranks.
-        utilization: MFU to assume if there is no measured throughput, from 0 to 1.
+        tokens_per_second: Measured throughput of all ranks. Without it, the duration is a range.
         memory_gib: Memory of each rank. Default: that of this machine.
 
     Returns:
@@ -118,7 +116,6 @@ def plan(
             resolved.config,
             resolved.tokenizer,
             tokens_per_second=tokens_per_second,
-            utilization=utilization,
             memory_gib=memory_gib,
         )
 

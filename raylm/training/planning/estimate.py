@@ -8,6 +8,7 @@ from functools import partial
 import psutil
 import torch
 
+from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
 from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
@@ -18,17 +19,15 @@ from raylm.models.structure import unwrap_model
 from raylm.training.auto_steps import choose_steps, describe_choice, measure_epoch
 from raylm.training.checks.cluster import check_device
 from raylm.training.planning.checkpointing import Setting, advise_checkpointing
+from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_idle_workers, warn_about_run_length
-from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
-from raylm.utils.device import measure_peak_flops, resolve_precision
+from raylm.utils.device import resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
 """Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
-ASSUMED_GPU_FLOPS = 312e12
-"""Peak FLOP/s of an A100 in bf16, for plans that are made for GPUs on a machine without one."""
 
 
 def plan_training(
@@ -36,7 +35,6 @@ def plan_training(
     source: TokenizerSource,
     *,
     tokens_per_second: float | None = None,
-    utilization: float = 0.4,
     memory_gib: float | None = None,
 ) -> Plan:
     """Returns the plan of a run on machines with this machine's kind of device.
@@ -44,12 +42,11 @@ def plan_training(
     With `cluster.use_gpu=true` or `cluster.accelerator_type`, and `memory_gib`, the plan is for GPUs, even if this
     machine has none.
 
-    tokens_per_second: measured throughput of all ranks. Default: `utilization` (MFU) of the peak of matrix products,
-    which is measured here: per GPU, or on all cores together.
+    tokens_per_second: measured throughput of all ranks. Without it, the duration is a range.
     memory_gib: memory per rank. Default: that of the GPU, or an equal part of this machine's memory.
     Raises RaylmError for every problem that would stop the run before it starts.
     """
-    _check_options(tokens_per_second, utilization, memory_gib)
+    _check_options(tokens_per_second, memory_gib)
     if config.objective.is_online:
         raise ConfigError(
             "objective.name",
@@ -90,16 +87,11 @@ def plan_training(
         warn_about_idle_workers(config)
     tokens = tokens_per_step * steps
     flops = module.count_flops(tokens=sharing.computed_ratio, loss_tokens=data.loss_token_ratio)
-    rate = tokens_per_second
-    rate_source = "given"
-    if rate is None:
-        peak = ASSUMED_GPU_FLOPS if is_gpu_assumed else measure_peak_flops(precision, device)
-        if on_gpu:
-            peak *= workers
-        rate = utilization * peak / flops
-        rate_source = f"MFU {utilization:g} of {peak / 1e12:.3g} TFLOP/s"
-        if is_gpu_assumed:
-            rate_source += ", assuming A100 GPUs"
+    if tokens_per_second is None:
+        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=sharing.computed_ratio)
+        duration = estimate_duration((flops + extra_flops) * tokens, device, precision=precision, workers=workers)
+    else:
+        duration = Duration.from_throughput(tokens, tokens_per_second)
     micro_batch_tokens = config.micro_batch_tokens
     mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
     estimate_memory = partial(
@@ -150,9 +142,7 @@ def plan_training(
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,
         flops=flops * tokens,
-        tokens_per_second=rate,
-        rate_source=rate_source,
-        seconds=tokens / rate,
+        duration=duration,
         gradient_checkpointing=config.training.gradient_checkpointing,
         checkpointing_advice=advice,
         limit_bytes=limit,
@@ -164,12 +154,10 @@ def plan_training(
     )
 
 
-def _check_options(tokens_per_second: float | None, utilization: float, memory_gib: float | None) -> None:
+def _check_options(tokens_per_second: float | None, memory_gib: float | None) -> None:
     for name, value in (("tokens_per_second", tokens_per_second), ("memory_gib", memory_gib)):
         if value is not None and not 1e-6 <= value <= 1e15:
             raise ConfigError(name, f"{value} is not between 1e-6 and 1e15.")
-    if not 0 < utilization <= 1:
-        raise ConfigError("utilization", f"{utilization} is not between 0 and 1.")
 
 
 def _choose_device(config: TrainConfig, memory_gib: float | None) -> torch.device:

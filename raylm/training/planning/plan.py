@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
+from raylm.training.planning.duration import Duration
 from raylm.training.planning.memory import Memory
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count, format_gib
@@ -28,7 +29,7 @@ class Plan(ReadableResult):
     gradient_checkpointing: its value, with `auto` resolved.
     checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).
-    seconds: duration at `tokens_per_second`.
+    duration: the time that the training steps take, from `min_s` to `max_s`.
     limit_bytes: memory for the tensors of a rank.
     memory: memory of a rank for each strategy.
     node_bytes: maximum host memory that the workers or the export need on a node like this machine.
@@ -36,7 +37,7 @@ class Plan(ReadableResult):
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)
-        print(plan.steps, plan.seconds, plan.fits)
+        print(plan.steps, plan.duration.max_s, plan.fits)
     """
 
     model: str
@@ -62,9 +63,7 @@ class Plan(ReadableResult):
     loss_token_ratio: float
     flops_per_token: float
     flops: float
-    tokens_per_second: float
-    rate_source: str
-    seconds: float
+    duration: Duration
     gradient_checkpointing: bool | int | str
     checkpointing_advice: str
     limit_bytes: int
@@ -102,7 +101,6 @@ def format_plan(plan: Plan) -> list[str]:
         "beginning": ("at least ", "only the first rows of each file; the size of the rest is unknown"),
     }[plan.data_source]
     epochs = ", ".join(map(str, dict.fromkeys(plan.steps_per_epoch)))
-    duration = timedelta(seconds=round(plan.seconds))
     rejected = ", ".join(f"{reason} {count:,}" for reason, count in plan.rejected.items())
     lines = [
         f"model           {plan.model}",
@@ -125,7 +123,7 @@ def format_plan(plan: Plan) -> list[str]:
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
         f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
-        f"time            {duration} at {plan.tokens_per_second:,.0f} tokens/s ({plan.rate_source})",
+        *_format_time(plan.duration),
         f"checkpointing   {str(plan.gradient_checkpointing).lower()}",
         "",
         f"memory of one rank in GiB; {format_gib(plan.limit_bytes)} available ({plan.limit_source})",
@@ -141,12 +139,26 @@ def format_plan(plan: Plan) -> list[str]:
     return lines
 
 
+
 def _describe_sharing(plan: Plan) -> str:
     if plan.sharing_obstacle:
         return f"not possible with {plan.sharing_obstacle}"
     if plan.computed_tokens == plan.tokens:
         return "saves nothing on this data"
     return f"saves {1 - plan.computed_tokens / plan.tokens:.0%} of the tokens, so {plan.computed_tokens:,} are computed"
+
+def _format_time(duration: Duration) -> list[str]:
+    shortest = timedelta(seconds=round(duration.min_s))
+    longest = timedelta(seconds=round(duration.max_s))
+    if duration.min_s == duration.max_s:
+        return [f"time            {shortest} for the training steps, at {duration.assumption}"]
+    return [
+        f"time            {shortest} to {longest} for the training steps",
+        f"                assumes {duration.assumption}",
+        "                tiny models, offloading, MoE models and distillation can take longer",
+        "                to measure it, train a few steps and pass their tokens/s to --tokens-per-second",
+    ]
+
 
 
 def _format_totals(estimates: Sequence[Memory]) -> list[str]:

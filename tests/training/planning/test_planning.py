@@ -289,7 +289,8 @@ def test_rows_for_evaluation_are_not_trained_on(make_plan: Any) -> None:
 
 def test_time_and_room(make_plan: Any) -> None:
     plan = make_plan()
-    assert plan.seconds == pytest.approx(plan.tokens / 100)
+    assert plan.duration.min_s == plan.duration.max_s == pytest.approx(plan.tokens / 100)
+    assert "for the training steps, at 100 tokens/s" in str(plan)
     assert plan.fits
     assert not replace(plan, node_limit_bytes=plan.node_bytes - 1).fits
     tight = make_plan(memory_gib=0.001)

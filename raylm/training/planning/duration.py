@@ -1,0 +1,108 @@
+"""Estimates how long a run's training steps take, as a range.
+
+The operations can be counted, but the fraction of the device's peak speed that a run reaches depends on memory
+bandwidth, kernels and the network. Only real steps can measure it, and a plan has no weights and often no GPU.
+"""
+
+from dataclasses import dataclass
+from itertools import cycle
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from raylm.config.train import TrainConfig
+from raylm.models.flops import list_matrices
+from raylm.models.sizes import list_layer_configs
+from raylm.models.structure import unwrap_model
+from raylm.objectives.module import LossModule
+from raylm.utils.device import measure_peak_flops
+from raylm.utils.dtypes import has_native_bf16
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+# The lowest and highest fraction of the peak that a run is expected to reach. docs/plan.md has the sources.
+_CPU_UTILIZATION = (0.3, 1.0)
+_CPU_BF16_UTILIZATION = (0.05, 0.7)
+_GPU_UTILIZATION = (0.25, 0.9)
+
+_A100_FLOPS = {"bf16": 312e12, "fp16": 312e12, "fp32": 19.5e12}
+"""Peak FLOP/s for GPU plans that are made on a machine without a GPU."""
+_WITHOUT_SCORES = ("linear_attention", "mamba", "conv", "mlp", "moe")
+"""Layer types in transformers whose cost per token doesn't grow with the sequence length."""
+
+
+@dataclass(frozen=True, slots=True)
+class Duration:
+    """The time that all training steps take. The bounds are equal if the throughput was measured.
+
+    assumption: the speed behind the bounds, such as `3,000 tokens/s`.
+    """
+
+    min_s: float
+    max_s: float
+    assumption: str
+
+    @classmethod
+    def from_throughput(cls, tokens: int, tokens_per_second: float) -> "Duration":
+        """Returns the duration at a measured throughput."""
+        seconds = tokens / tokens_per_second
+        return cls(seconds, seconds, f"{tokens_per_second:,.0f} tokens/s")
+
+
+def estimate_duration(flops: float, device: torch.device, *, precision: str, workers: int) -> Duration:
+    """Returns how long `flops` operations take with one GPU per worker, or on all of this machine's cores."""
+    if device.type == "cpu":
+        low, high = _CPU_BF16_UTILIZATION if precision == "bf16" and has_native_bf16(device) else _CPU_UTILIZATION
+        peak = measure_peak_flops(precision, device)
+        hardware = "this CPU, with nothing else running"
+    else:
+        low, high = _GPU_UTILIZATION
+        has_gpu = torch.cuda.is_available()
+        peak = workers * (measure_peak_flops(precision, device) if has_gpu else _A100_FLOPS[precision])
+        name = torch.cuda.get_device_name(device) if has_gpu else "A100"
+        hardware = f"{workers} x {name}; not validated on GPUs"
+    teraflops = float(f"{peak / 1e12:.3g}")
+    assumption = f"{low:.0%} to {high:.0%} of {teraflops:,g} TFLOP/s ({hardware})"
+    return Duration(flops / (high * peak), flops / (low * peak), assumption)
+
+
+def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarray, *, computed_ratio: float) -> float:
+    """Returns the operations per token that models/flops.py leaves out: attention scores, and the forward passes that
+    gradient checkpointing repeats.
+
+    config: with `auto` resolved.
+    lengths: the number of tokens in each sequence, before packing.
+    computed_ratio: the fraction of tokens that remains after sharing prefixes.
+    """
+    attention = count_attention_flops(unwrap_model(module.model).config, lengths, computed_ratio=computed_ratio)
+    flops = 3 * attention  # the backward pass costs twice as much as the forward pass
+    if interval := config.training.checkpointing_interval:
+        elements = sum(matrix.elements for matrix in list_matrices(module.model).values() if not matrix.is_head)
+        flops += (2 * elements * computed_ratio + attention) / interval
+    return flops
+
+
+def count_attention_flops(hf_config: "PreTrainedConfig", lengths: np.ndarray, *, computed_ratio: float) -> float:
+    """Returns the mean operations per token of causal attention in a forward pass. Assumes that every sequence computes
+    the last `computed_ratio` of its tokens."""
+    text_config = hf_config.get_text_config()
+    layers = list_layer_configs(hf_config)
+    kinds = getattr(text_config, "layer_types", None) or ["attention"] * getattr(text_config, "num_hidden_layers", 0)
+    shared_lengths = lengths * (1 - computed_ratio)
+    flops = 0.0
+    for layer, kind in zip(cycle(layers), kinds):
+        heads = getattr(layer, "num_attention_heads", None)
+        if not heads or kind in _WITHOUT_SCORES:
+            continue
+        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+        window = None if kind == "full_attention" else getattr(layer, "sliding_window", None)
+        flops += 4 * heads * head_dim * (_count_scores(lengths, window) - _count_scores(shared_lengths, window))
+    return flops / max(1, int(lengths.sum()))
+
+
+def _count_scores(lengths: np.ndarray, window: int | None) -> float:
+    """Returns the approximate number of query-key pairs in one attention head."""
+    visible = np.minimum(lengths, window or np.inf)
+    return float((visible * (lengths - visible / 2)).sum())
