@@ -29,9 +29,13 @@ def build_table(rows: Iterable[dict[str, object]] = ()) -> TokenTable:
 class GivenData(WorkerData):
     first_window: TokenTable = field(default_factory=build_table)
     order: BatchOrder = field(default_factory=lambda: BatchOrder((), 1, 0, ()))
-    evaluation: tuple[TokenTable, BatchOrder] | Callable[[], Iterable[PackedBatch]] | None = None
+    evaluation_batches: Callable[[], Iterable[PackedBatch]] | None = None
     on_read: Callable[[int], None] = lambda step: None
     rollouts: Callable[[], object] | None = None
+
+    def __post_init__(self) -> None:
+        if self.evaluation_batches:
+            self.evaluation = (self.first_window, self.order)
 
     def read_training(self, run: Run) -> Iterable[list[PackedBatch]]:
         for batches in WorkerData.read_training(self, run):
@@ -39,10 +43,7 @@ class GivenData(WorkerData):
             yield batches
 
     def read_evaluation(self, run: Run) -> Iterable[PackedBatch]:
-        return self.evaluation() if callable(self.evaluation) else WorkerData.read_evaluation(self, run)
-
-    def _iter_evaluation(self) -> Iterable[object]:
-        return () if callable(self.evaluation) else WorkerData._iter_evaluation(self)
+        return self.evaluation_batches()
 
     def start_collector(self, run: Run) -> object:
         return self.rollouts()

@@ -40,7 +40,7 @@ class DatasetEstimate:
     """The sequences of a dataset, exact or estimated.
 
     table: all sequences, which may have no tokens. Sequences that were not read are represented by copies of others.
-    tokenized: the sequences that were read, with their tokens.
+    tokenized: sequences that were read, with their tokens, in the same mix as `table` but without copies.
     report: counts of the rows that were read.
     source: `cache` or `tokenized` (exact), `window` (estimated from the first of several windows), `sample` (estimated
     from the first rows), or `beginning` (only the first rows, because the size of compressed and remote files is
@@ -162,11 +162,17 @@ def _estimate_from_sample(
     if config.eval_ratio:
         is_evaluated = select_held_out(table, config.eval_ratio)[0].find(table)
         selected = selected[~is_evaluated[selected]]
-    tokenized = table.take(np.unique(selected))
+    tokenized = _thin_out(table, np.bincount(selected, minlength=len(table.lengths)))
     table = replace(table, stored=table.stored.drop_columns(["input_ids", "loss_mask", "images"])).take(selected)
     if config.train_ratio < 1:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     return DatasetEstimate(table, tokenized, report, sample.origin, scale)
+
+
+def _thin_out(table: TokenTable, counts: np.ndarray) -> TokenTable:
+    """Returns a random part of the rows, each with a probability proportional to its count. counts: (sequences,)."""
+    draws = np.random.default_rng(0).random(len(counts))[table.rows]
+    return table.take(draws * counts.max(initial=0) < counts)
 
 
 def _sample_files(files: Sequence[SourceFile], config: DataConfig, row_tokenizer: RowTokenizer) -> _FileSample:

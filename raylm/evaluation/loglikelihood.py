@@ -4,7 +4,6 @@ This module decides which tokens are scored, so they are the same wherever the m
 (local_scorer.py) or behind a server (server_scorer.py).
 """
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 SHOWN_CHARS = 300
 """Length of the beginning of a dataset row in its result."""
 _BRANCH_ROOM = 0.25
-"""A pass is at least this much longer than the longest sequence, so that a long question fits with all its choices."""
+"""A tree may be this much larger than the longest sequence, so that a long question fits with all its choices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,18 +214,26 @@ class LoglikelihoodScorer(ABC):
 
     def _compute_likelihoods(self, sequences: Sequence[TokenSequence]) -> list[Likelihood]:
         """Returns the likelihood of each sequence's scored tokens (`loss_mask`)."""
-        from raylm.objectives.roles import MAX_FORWARD_TOKENS
-
-        if not sequences:
-            return []
-        examples = [Example([part.input_ids], int(part.loss_mask.sum()), bool(part.images)) for part in sequences]
-        longest = max(example.num_tokens for example in examples)
-        options = PassOptions(max(MAX_FORWARD_TOKENS, math.ceil(longest * (1 + _BRANCH_ROOM))), self._shares_prefixes)
-        passes = plan_passes(examples, [np.arange(len(examples))], options)
+        passes = self._plan_passes(sequences)
         results: dict[int, Likelihood] = {}
         for planned, likelihoods in zip(passes, self._score_passes(sequences, passes), strict=True):
             results.update(zip(planned.members.tolist(), likelihoods, strict=True))
         return [results[index] for index in range(len(sequences))]
+
+    def _plan_passes(self, sequences: Sequence[TokenSequence]) -> list[Pass]:
+        """Long sequences get their own passes, because LongRoPE scales all of a pass's positions by the longest."""
+        from raylm.objectives.roles import MAX_FORWARD_TOKENS
+
+        examples = [Example([part.input_ids], int(part.loss_mask.sum()), bool(part.images)) for part in sequences]
+        lengths = np.array([example.num_tokens for example in examples])
+        is_long = lengths > MAX_FORWARD_TOKENS
+        long_limit = int(lengths.max(initial=0) * (1 + _BRANCH_ROOM * self._shares_prefixes))
+        passes = []
+        for indices, limit in ((np.flatnonzero(~is_long), MAX_FORWARD_TOKENS), (np.flatnonzero(is_long), long_limit)):
+            options = PassOptions(limit, self._shares_prefixes)
+            planned = plan_passes([examples[index] for index in indices], [np.arange(len(indices))], options)
+            passes += [each._replace(members=indices[each.members]) for each in planned if len(each.members)]
+        return passes
 
 
 def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[Likelihood]) -> Line:

@@ -96,7 +96,7 @@ class ServerScorer(LoglikelihoodScorer):
         source = TokenizerSource(model.tokenizer_folder, model.tokenizer_folder)
         self._use_tokenizer(source, config.max_seq_len or limit, needs_chat=needs_chat, text_only=True)
         trial_ids = np.array(self._tokenizer(_TRIAL_TEXT)["input_ids"][:limit], np.int32)
-        self._request_likelihoods([[TokenSequence(trial_ids, np.ones(len(trial_ids), bool))]])
+        self._request_likelihoods([TokenSequence(trial_ids, np.ones(len(trial_ids), bool))])
         if config.template == AUTO and (needs_chat or files):
             self._check_chat_template()
         logger.info("%s: rows of up to %d tokens, with the tokenizer of %s", self._url, self._max_seq_len, source.name)

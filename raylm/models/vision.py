@@ -49,8 +49,6 @@ def build_image_arguments(
     input_ids, position_ids: (1, tokens).
     images: result of the image processor, or empty.
     """
-    if model.config.model_type == "gemma3":
-        _select_attention(model, bool(images))
     if not images:
         return {"position_ids": position_ids}
     is_image = input_ids == model.config.image_token_id
@@ -68,11 +66,13 @@ def build_image_arguments(
     return {"position_ids": torch.cat([position_ids[None], axes - starts]), **images}
 
 
-def _select_attention(model: "PreTrainedModel", has_images: bool) -> None:
+def select_image_attention(model: "PreTrainedModel", *, has_images: bool) -> None:
     """Selects `sdpa` for images in Gemma 3, because the tokens of an image attend to each other in both directions.
 
     The selection remains until the next batch, because gradient checkpointing computes layers again.
     """
+    if model.config.model_type != "gemma3":
+        return
     config = model.config.get_text_config()
     if has_images and config._attn_implementation not in ("sdpa", "eager"):
         model.attention_of_texts = config._attn_implementation

@@ -25,7 +25,12 @@ from raylm.models.flops import count_step_flops, list_matrices
 from raylm.models.precision import look_up_in_fp32
 from raylm.models.rope import depends_on_batch
 from raylm.models.structure import get_logit_scale, get_output_layer, unwrap_model
-from raylm.models.vision import build_image_arguments, get_vision_modules, make_zero_gradient_term
+from raylm.models.vision import (
+    build_image_arguments,
+    get_vision_modules,
+    make_zero_gradient_term,
+    select_image_attention,
+)
 from raylm.objectives.balancing import BALANCING_METRIC, compute_balancing_loss
 from raylm.objectives.base import Objective, select_states
 from raylm.objectives.cross_entropy import compute_logits
@@ -156,6 +161,7 @@ class LossModule(nn.Module):
         ids = batch.input_ids
         positions = batch.position_ids
         lengths = batch.seq_lengths
+        select_image_attention(model, has_images=bool(batch.images))
         attention = get_attention(model)
         tree_arguments = {}
         if tree := batch.tree:
@@ -164,7 +170,8 @@ class LossModule(nn.Module):
             ids = ids[:, computed]
             positions = positions[:, computed]
             lengths = torch.from_numpy(tree.branch_lengths)
-            tree_arguments["tree_layout"] = TreeLayout(lengths.tolist(), tree.paths, uses_masks=attention == SEGMENTS)
+            layout = TreeLayout(lengths.tolist(), tree.paths, ids.device, is_segments=attention == SEGMENTS)
+            tree_arguments = {"tree_layout": layout}
         self._seq_lengths = lengths  # for the noise of NEFTune
         if self._mixers:  # without kernels in the plain implementations, which the checks compare with and fall back to
             allows_kernels = attention not in ("eager", SEGMENTS)

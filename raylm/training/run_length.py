@@ -40,7 +40,7 @@ class StepEstimate:
 
     steps_per_epoch: tuple[int, ...]
     num_steps: int
-    tokens_per_step: int
+    tokens_per_step: float
 
 
 def get_packing_options(config: TrainConfig) -> PackingOptions:
@@ -225,7 +225,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
     training = config.training
     if sample.exact or (sample.scale == 1 and len(lengths) <= SAMPLE_SEQUENCES):
         order = plan_order(config, unit_lengths, weights)
-        return StepEstimate(order.steps_per_epoch, order.num_steps, round(order.compute_mean_per_step(lengths)))
+        return StepEstimate(order.steps_per_epoch, order.num_steps, order.compute_mean_per_step(lengths))
     starts = np.flatnonzero(unit_lengths)
     chosen = np.linspace(0, len(starts) - 1, min(len(starts), SAMPLE_SEQUENCES)).astype(np.int64)
     scale = sample.num_examples / len(chosen)
@@ -237,7 +237,7 @@ def estimate_steps(config: TrainConfig, sample: "DatasetEstimate") -> StepEstima
     if training.max_steps:
         num_steps = min(num_steps, training.max_steps)
     num_epochs = math.ceil(num_steps / epoch_steps)
-    tokens_per_step = round(lengths[epoch.sequences].sum() * scale / epoch_steps)
+    tokens_per_step = float(lengths[epoch.sequences].sum()) * scale / epoch_steps
     return StepEstimate((epoch_steps,) * num_epochs, num_steps, tokens_per_step)
 
 

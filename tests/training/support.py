@@ -165,7 +165,7 @@ def run_in_process(
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
-        data = GivenData(rows.to_table(), plan, evaluation=evaluation, on_read=on_read, rollouts=rollouts)
+        data = GivenData(rows.to_table(), plan, evaluation_batches=evaluation, on_read=on_read, rollouts=rollouts)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
             result = train_worker(

@@ -98,7 +98,7 @@ def test_overriding_the_objective_selects_its_defaults() -> None:
 
 def test_an_epoch_includes_weights_and_unread_windows() -> None:
     table = make_token_table(range(10))
-    table = replace(table, lengths=np.full(10, 7), weights=replace(table.weights, by_source=np.array([0.5])))
+    table = replace(table, unit_lengths=np.full(10, 7), weights=replace(table.weights, by_source=np.array([0.5])))
     assert measure_epoch(table, scale=4) == EpochSize(20, 140)
 
 

@@ -13,7 +13,7 @@ from tests.training.support import make_config
 
 LENGTHS = np.full(24, 64, np.int32)
 """Each sequence fills a row, so an epoch has 6 steps of 4 examples."""
-TABLE = cast(TokenTable, SimpleNamespace(lengths=LENGTHS, weights=None))
+TABLE = cast(TokenTable, SimpleNamespace(unit_lengths=LENGTHS, weights=None))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,8 @@
 import json
 import logging
 import re
-from collections.abc import Callable
+import shutil
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,6 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import TRAINED
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback, Run, StepResult
-from raylm.training.callbacks.load import add_callbacks
 from raylm.training.datasets import PreparedData, prepare_data
 from raylm.training.job import WorkerJob
 from raylm.training.resolve import resolve
@@ -23,6 +23,7 @@ from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
 from tests.in_process import train
 from tests.ranks import Ranks
+from tests.tiny import build_tiny_model
 from tests.training.support import CPU, make_config
 
 TEMPLATE = (
@@ -39,7 +40,8 @@ Configure = Callable[..., TrainConfig]
 @pytest.fixture(scope="module")
 def configure(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Configure:
     folder = tmp_path_factory.mktemp("conversations")
-    (folder / "template.jinja").write_text(TEMPLATE)
+    model = shutil.copytree(tiny_model_dir, folder / "model")
+    (model / "chat_template.jinja").write_text(TEMPLATE)
     with (folder / "chats.jsonl").open("w") as file:
         for row, num_turns in enumerate(NUM_TURNS):
             messages = []
@@ -48,13 +50,13 @@ def configure(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
                 messages.append({"role": "assistant", "content": f"{row + turn:04}"})
             print(json.dumps({"messages": messages}), file=file)
     settings = [f"data.{name}={folder}/chats.jsonl" for name in ("train", "eval")]
-    settings += [f"data.template={folder}/template.jinja", f"data.max_seq_len={MAX_SEQ_LEN}"]
+    settings += [f"data.max_seq_len={MAX_SEQ_LEN}", "data.shuffle=false"]
     settings += ["training.global_batch_size=2", "training.num_epochs=1", "optimizer.name=sgd"]
-    return lambda *more: make_config(tiny_model_dir, tmp_path_factory.mktemp("run"), *settings, *more)
+    return lambda *more: make_config(model, tmp_path_factory.mktemp("run"), *settings, *more)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _short_samples() -> object:
+def _short_samples() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.models.greedy.MAX_TOKENS", 2)
         yield
@@ -107,6 +109,42 @@ def test_a_conversation_is_in_one_step_even_if_it_needs_several_passes(configure
         assert (len(steps), len(set(steps))) == (num_turns, 1)
 
 
+def test_sample_completions_are_the_last_turns_of_the_first_conversations(shared: Path) -> None:
+    samples = [json.loads(line) for line in RunDir(shared).completions.read_text().splitlines()]
+    assert [sample["expected"][:5] for sample in samples] == ["#0005", "#0001", "#0004", "#0003", "#0007"] * 2
+
+
+@pytest.mark.parametrize("settings", ["training.gradient_checkpointing=offload", "training.micro_batch_size=2"])
+def test_other_passes_give_the_same_run(settings: str, configure: Configure, unshared: Path) -> None:
+    assert_same_run(train(configure(settings)).run_dir, unshared)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    ["optimizer.name=sophia optimizer.learning_rate=1e-4", "objective.name=distill objective.teacher={model}"],
+)
+def test_other_losses_on_trees(settings: str, configure: Configure, tmp_path: Path) -> None:
+    teacher = build_tiny_model(tmp_path / "teacher", initializer_range=0.2)
+    overrides = settings.format(model=teacher).split()
+    trees, plain = (train(configure(*overrides, f"model.attention={name}")).run_dir for name in ("segments", "eager"))
+    assert_same_run(trees, plain)
+    assert read_curve(trees, "train/computed_tokens") < read_curve(plain, "train/computed_tokens")
+
+
+def test_a_plan_weighs_the_samples_of_large_files_by_their_size(
+    configure: Configure, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.data.sources.index.PieceSource.is_quick", lambda self: False)
+    monkeypatch.setattr("raylm.data.estimate.SAMPLE_ROWS", 32)
+    rng = np.random.default_rng(0)
+    for name, prefix, count in (("small", "7" * 60, 32), ("large", "", 3200)):
+        texts = (prefix + rng.bytes(20).hex() for _ in range(count))
+        (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    config = configure(f"data.train={tmp_path}", "training.global_batch_size=8", "training.micro_batch_size=4")
+    plan = raylm.plan(config, tokens_per_second=1000)
+    assert (plan.data_source, plan.computed_tokens) == ("sample", plan.tokens)
+
+
 def test_the_pieces_of_a_long_text_are_not_a_unit(configure: Configure, tmp_path: Path) -> None:
     (tmp_path / "book.jsonl").write_text(json.dumps({"text": " ".join(map(str, range(300)))}))
     table = prepare(configure(f"data.train={tmp_path}/book.jsonl")).table
@@ -122,7 +160,8 @@ class CountPasses(Callback):
         run.log({"my/imbalance": max(saved) - min(saved), "my/passes": len(run.micro_batches)})
 
 
-def train_rank(rank: int, world_size: int, job: WorkerJob, data: WorkerData) -> None:
+def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData) -> None:
+    job = WorkerJob(config, RunDir(Path(config.run.dir)), data.order.num_steps, data.order.steps_per_epoch, None)
     train_worker(job, data, CPU, rank=rank, world_size=world_size)
 
 
@@ -139,10 +178,9 @@ def test_two_ranks_that_share_different_amounts_match_one_worker(
     settings: str, configure: Configure, unshared: Path, pool: Ranks
 ) -> None:
     """The settings promise one pass per rank, but some steps need more."""
-    config = add_callbacks(configure("cluster.num_workers=2", *settings.split()), [CountPasses()])
+    config = configure("cluster.num_workers=2", f"training.callbacks=['{__name__}:CountPasses']", *settings.split())
     data = prepare(config)
-    job = WorkerJob(config, RunDir(Path(config.run.dir)), data.order.num_steps, data.order.steps_per_epoch, None)
-    pool.run(2, train_rank, job, WorkerData(data.table, data.order, evaluation=data.evaluation))
+    pool.run(2, train_rank, config, WorkerData(data.table, data.order, evaluation=data.evaluation))
     assert_same_run(config.run.dir, unshared)
     assert max(read_curve(config.run.dir, "my/passes")) > 1
     assert any(read_curve(config.run.dir, "my/imbalance")) == ("sequence_parallel" not in settings)
@@ -171,7 +209,7 @@ def test_the_plan_and_the_log_show_the_saving(
     computed = sum(read_curve(config.run.dir, "train/computed_tokens"))
     saving = 1 - computed / sum(read_curve(config.run.dir, "train/tokens"))
     assert (plan.examples, plan.sequences) == (len(NUM_TURNS), sum(NUM_TURNS))
-    assert plan.computed_tokens == pytest.approx(computed, abs=2)
+    assert plan.computed_tokens == computed
     assert plan.flops == pytest.approx(sum(read_curve(config.run.dir, "train/flops")), rel=0.01)
     assert f"saves {saving:.0%} of the tokens" in str(plan)
     assert f"steps 1 to {plan.steps}: shared prefixes saved {saving:.0%}" in caplog.text

@@ -1,13 +1,15 @@
 """Divides a step's examples into forward passes.
 
 The data decides which examples a step has (sampler.py). The loss is a sum, so workers are free to group them in
-whatever way computes the fewest tokens. Every rank plans the whole step and takes its part, so all ranks get the same
-number of passes without communicating.
+whatever way is fastest. Ranks wait for each other, so passes run in rounds of one per rank. Every rank plans the whole
+step and takes its part, which gives all ranks the same number of passes without any communication.
 """
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +19,10 @@ from raylm.data.prefix_tree import count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example
 
 MIN_SAVING = 0.1
-"""The share of a step's tokens that prefix trees must save. Below it, their slower attention cancels the gain."""
+"""The share of a step's work that prefix trees must save. Below it, their slower attention cancels the gain."""
+_MAX_GROWTH = 2
+"""A tree is at most this many times as large as the step's largest pass without sharing. Otherwise, short unpacked rows
+with a generous `data.max_seq_len` could suddenly need a hundred times the memory."""
 _PASS_OVERHEAD = 0.05
 """The assumed cost of one more pass, as a share of a full pass."""
 
@@ -43,6 +48,10 @@ class Pass(NamedTuple):
     is_tree: bool = False
 
 
+_Pack = Callable[[np.ndarray, int], list[Pass]]
+"""Returns passes for the examples with some indices, given a token limit."""
+
+
 def plan_passes(examples: Sequence[Example], groups: Sequence[np.ndarray], options: PassOptions) -> list[Pass]:
     """Returns passes that contain each example exactly once. Rank r takes `passes[r::world_size]`.
 
@@ -50,17 +59,15 @@ def plan_passes(examples: Sequence[Example], groups: Sequence[np.ndarray], optio
         share and every group fits, the groups are the passes.
     """
     passes = _plan_plain_passes(examples, groups, options)
-    token_limit = (1 - MIN_SAVING) * count_computed_tokens(passes)
     # Different images have the same tokens. Under DeepSpeed, one rank's image also adds a blank one on all others.
     can_share = options.shares_prefixes and not any(example.has_images for example in examples)
-    if can_share and _count_as_tree(examples) < token_limit:
-        trees = _plan_trees(examples, groups, options)
-        if count_computed_tokens(trees) < token_limit:
+    overflows = len(passes) > len(groups)  # then even a few shared tokens can save a whole round
+    if can_share and (overflows or _count_as_tree(examples) < (1 - MIN_SAVING) * count_computed_tokens(passes)):
+        max_tokens = min(options.max_tokens, _MAX_GROWTH * max(planned.computed_tokens for planned in passes))
+        trees = _plan_trees(examples, groups, replace(options, max_tokens=max_tokens))
+        if _estimate_time(trees, options.world_size) < (1 - MIN_SAVING) * _estimate_time(passes, options.world_size):
             passes = trees
-    if options.world_size > 1:  # ranks wait for each other, so passes of similar size should run at the same time
-        passes.sort(key=lambda planned: -planned.computed_tokens)
-    num_passes = max(1, math.ceil(len(passes) / options.world_size)) * options.world_size
-    return passes + [Pass(np.zeros(0, np.int64), 0)] * (num_passes - len(passes))
+    return _arrange_in_rounds(passes, options.world_size)
 
 
 def count_computed_tokens(passes: Sequence[Pass]) -> int:
@@ -73,22 +80,34 @@ def _plan_plain_passes(examples: Sequence[Example], groups: Sequence[np.ndarray]
     if limit := options.max_examples:
         groups = np.split(np.arange(len(examples)), range(limit, len(examples), limit))
     elif any(lengths[group].sum() > options.max_tokens for group in groups):
-        groups = [np.array(members) for members in pack_best_fit(lengths, options.max_tokens)]
+        pack = partial(_pack_by_length, lengths)
+        return _spread_last_round(pack(np.arange(len(examples)), options.max_tokens), lengths, pack, options)
     return [Pass(group, int(lengths[group].sum())) for group in groups if len(group)]
 
 
+def _pack_by_length(lengths: np.ndarray, indices: np.ndarray, max_tokens: int) -> list[Pass]:
+    groups = [indices[packed] for packed in pack_best_fit(lengths[indices], max_tokens)]
+    return [Pass(group, int(lengths[group].sum())) for group in groups]
+
+
 def _plan_trees(examples: Sequence[Example], groups: Sequence[np.ndarray], options: PassOptions) -> list[Pass]:
-    """Plans each rank's share of the groups on its own. One tree for the whole step would leave most ranks idle."""
+    """Packs each rank's share of the groups on its own, which is sure to fit about as well as the groups did."""
+    world_size = options.world_size
+    sizes = np.array([count_tree_tokens(example.sequences) for example in examples])
+    pack = partial(_pack_as_trees, examples, sizes)
+    shares = [np.concatenate(groups[rank::world_size]) for rank in range(min(world_size, len(groups)))]
+    passes = [planned for share in shares for planned in pack(share, options.max_tokens)]
+    return _spread_last_round(passes, sizes, pack, options)
+
+
+def _pack_as_trees(examples: Sequence[Example], sizes: np.ndarray, indices: np.ndarray, max_tokens: int) -> list[Pass]:
+    subtrees = list(_split_tree([examples[index] for index in indices], sizes[indices], max_tokens))
     passes = []
-    for rank in range(min(options.world_size, len(groups))):
-        share = np.concatenate(groups[rank :: options.world_size])
-        subtrees = list(_split_tree([examples[index] for index in share], options.max_tokens))
-        sizes = np.array([subtree.size for subtree in subtrees])
-        for packed in pack_best_fit(sizes, options.max_tokens):
-            members = np.sort(np.concatenate([share[subtrees[index].members] for index in packed]))
-            chosen = [examples[index] for index in members]
-            num_computed = _count_as_tree(chosen)
-            passes.append(Pass(members, num_computed, num_computed < sum(example.num_tokens for example in chosen)))
+    for packed in pack_best_fit(np.array([subtree.size for subtree in subtrees]), max_tokens):
+        members = np.sort(np.concatenate([indices[subtrees[index].members] for index in packed]))
+        chosen = [examples[index] for index in members]
+        num_computed = _count_as_tree(chosen)
+        passes.append(Pass(members, num_computed, num_computed < sum(example.num_tokens for example in chosen)))
     return passes
 
 
@@ -97,15 +116,14 @@ class _Subtree(NamedTuple):
     size: int
 
 
-def _split_tree(examples: Sequence[Example], max_tokens: int) -> Iterator[_Subtree]:
-    """Cuts the sorted examples into subtrees that each fit into a pass.
+def _split_tree(examples: Sequence[Example], sizes: np.ndarray, max_tokens: int) -> Iterator[_Subtree]:
+    """Cuts the sorted examples into subtrees that each fit into a pass. sizes: each example's computed tokens.
 
     A cut computes the prefix at that point a second time. Filling each pass to the brim would cut in the middle of long
     conversations, so dynamic programming finds the cuts that repeat the fewest tokens.
     """
     order, shared = np.array(list(sort_by_prefix([example.sequences[0] for example in examples]))).T
-    sizes = np.array([count_tree_tokens(examples[index].sequences) for index in order])
-    tokens_before = np.cumsum([0, *(sizes - shared)])
+    tokens_before = np.cumsum([0, *(sizes[order] - shared)])
     labels_before = np.cumsum([0, *(examples[index].num_labels for index in order)])
     # The subtree order[start:end] fits for any end up to last_ends[start].
     token_ends = np.searchsorted(tokens_before, tokens_before[:-1] - shared + max_tokens, side="right") - 1
@@ -130,3 +148,42 @@ def _split_tree(examples: Sequence[Example], max_tokens: int) -> Iterator[_Subtr
 
 def _count_as_tree(examples: Sequence[Example]) -> int:
     return count_tree_tokens([ids for example in examples for ids in example.sequences])
+
+
+def _spread_last_round(passes: list[Pass], sizes: np.ndarray, pack: _Pack, options: PassOptions) -> list[Pass]:
+    """Repacks the passes that don't fill a round into smaller ones, so that the other ranks can help.
+
+    sizes: each example's computed tokens.
+    """
+    world_size = options.world_size
+    num_spare = len(passes) % world_size
+    if not num_spare:
+        return passes
+
+    def estimate_spread_size(planned: Pass) -> int:
+        return max(int(sizes[planned.members].max()), planned.computed_tokens * num_spare // world_size)
+
+    passes = sorted(passes, key=estimate_spread_size)
+    spare = passes[:num_spare]
+    members = np.concatenate([planned.members for planned in spare])
+    largest = min(options.max_tokens, max(planned.computed_tokens for planned in spare))
+    limits = range(estimate_spread_size(spare[-1]), largest, math.ceil(_PASS_OVERHEAD * largest))
+    tightest = bisect_left(limits, True, key=lambda limit: len(pack(members, limit)) <= world_size)
+    return passes[num_spare:] + (pack(members, limits[tightest]) if tightest < len(limits) else spare)
+
+
+def _estimate_time(passes: Sequence[Pass], world_size: int) -> int:
+    """Returns a step's duration in tokens. A round takes as long as its largest pass."""
+    return sum(sorted((planned.computed_tokens for planned in passes), reverse=True)[::world_size])
+
+
+def _arrange_in_rounds(passes: list[Pass], world_size: int) -> list[Pass]:
+    """Puts passes of similar size into the same round, and fills the last round with empty ones."""
+    if world_size > 1:
+        passes = sorted(passes, key=lambda planned: -planned.computed_tokens)
+    arranged = []
+    for number in range(max(1, math.ceil(len(passes) / world_size))):
+        by_rank = passes[number * world_size : (number + 1) * world_size]
+        by_rank += [Pass(np.zeros(0, np.int64), 0)] * (world_size - len(by_rank))
+        arranged += by_rank[::-1] if number % 2 else by_rank  # or rank 0 would always get the largest
+    return arranged

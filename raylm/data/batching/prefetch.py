@@ -1,4 +1,4 @@
-"""Reads micro-batches and decodes their images in threads, ahead of the training step.
+"""Plans and reads micro-batches and decodes their images in threads, ahead of the training step.
 
 Each worker decodes its own images, because pixels need many times the memory of a JPEG file. Almost all of the time is
 spent in Pillow and NumPy, where threads run in parallel.
@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from transformers import ProcessorMixin
 
 THREADS = 4
-"""Number of threads of a worker, and the minimum number of micro-batches that are read ahead."""
+"""Number of a worker's threads that read micro-batches."""
+STEPS_AHEAD = 2
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 
 PlanPasses = Callable[[StepRows], Sequence[Pass]]
@@ -45,22 +46,27 @@ class BatchReader:
 
     def read(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[list[PackedBatch]]:
         """Yields each step's micro-batches, in order. Raises a step's DataError only after all earlier steps."""
-        pending: deque[list[Future[PackedBatch]]] = deque()
-        for futures in self._submit(steps, plan):
-            pending.append(futures)
-            while sum(map(len, pending)) - len(pending[0]) >= THREADS:
-                yield [future.result() for future in pending.popleft()]
+        pending: deque[Future[Iterator[PackedBatch]]] = deque()
+        for future in self._submit(steps, plan):
+            pending.append(future)
+            if len(pending) > STEPS_AHEAD:
+                yield list(pending.popleft().result())
         while pending:
-            yield [future.result() for future in pending.popleft()]
+            yield list(pending.popleft().result())
 
-    def _submit(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[list[Future[PackedBatch]]]:
+    def _submit(self, steps: Iterable[StepRows], plan: PlanPasses) -> Iterator[Future[Iterator[PackedBatch]]]:
         try:
             for step in steps:
-                yield [self._threads.submit(self._read, step, planned) for planned in plan(step)]
+                yield self._threads.submit(self._start_reading, step, plan)
         except DataError as error:
-            failed: Future[PackedBatch] = Future()
+            failed: Future[Iterator[PackedBatch]] = Future()
             failed.set_exception(error)
-            yield [failed]
+            yield failed
+
+    def _start_reading(self, step: StepRows, plan: PlanPasses) -> Iterator[PackedBatch]:
+        with self._tokens_lock:
+            passes = plan(step)
+        return self._threads.map(partial(self._read, step), passes)
 
     def _read(self, step: StepRows, planned: Pass) -> PackedBatch:
         # Arrow releases the GIL for each sequence. Threads that pass it back and forth need four times the CPU time.

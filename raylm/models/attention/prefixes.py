@@ -33,7 +33,7 @@ class _Branch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Call:
+class _KernelCall:
     """One call of the attention function, for consecutive branches. boundaries: its `cu_seq_lens` and `max_length`."""
 
     num_queries: int
@@ -42,50 +42,19 @@ class _Call:
 
 
 class TreeLayout:
-    """The attention calls of one forward pass. They're planned once, and all layers with the same heads reuse them."""
+    """The attention calls that each layer makes for a tree. No call has more keys than the tree has tokens."""
 
-    def __init__(self, branch_lengths: Sequence[int], paths: Sequence[np.ndarray], *, uses_masks: bool) -> None:
-        """branch_lengths, paths: see PrefixTree. uses_masks: whether the implementation is `segments`."""
-        self._branches = [_Branch(*branch) for branch in zip(branch_lengths, paths, strict=True)]
-        if uses_masks:
-            self._branches = [part for branch in self._branches for part in _split_branch(branch)]
-        self._uses_masks = uses_masks
-        self._calls: dict[int, list[_Call]] = {}
-
-    def plan_calls(self, query: Tensor, key: Tensor) -> list[_Call]:
-        """Returns calls whose copied keys are at most as large as `query`. Both are (1, heads, tokens, head_dim)."""
-        max_keys = query.shape[2]
-        if not self._uses_masks:  # with a mask, GPUs repeat the keys for every query head
-            max_keys *= query.shape[1] // key.shape[1]
-        if max_keys not in self._calls:
-            self._calls[max_keys] = [self._build_call(group, key.device) for group in self._group_branches(max_keys)]
-        return self._calls[max_keys]
-
-    def _group_branches(self, max_keys: int) -> Iterator[list[_Branch]]:
-        group: list[_Branch] = []
-        num_keys = 0
-        for branch in self._branches:
-            if num_keys + len(branch.path) > max_keys:
-                yield group
-                group = []
-                num_keys = 0
-            group.append(branch)
-            num_keys += len(branch.path)
-        yield group
-
-    def _build_call(self, branches: Sequence[_Branch], device: torch.device) -> _Call:
-        query_lengths = [branch.num_queries for branch in branches]
-        key_lengths = [len(branch.path) for branch in branches]
-        boundary_device = torch.device("cpu") if self._uses_masks else device
-        boundaries: dict[str, Tensor | int] = {
-            "cu_seq_lens_q": compute_boundaries(query_lengths, boundary_device),
-            "cu_seq_lens_k": compute_boundaries(key_lengths, boundary_device),
-            # Only an upper bound is needed, and a maximum of 1 would select flash-attention's decoding kernel.
-            "max_length_q": max(key_lengths),
-            "max_length_k": max(key_lengths),
-        }
-        positions = torch.from_numpy(np.concatenate([branch.path for branch in branches]))
-        return _Call(sum(query_lengths), copy_to_device(positions, device), boundaries)
+    def __init__(
+        self, branch_lengths: Sequence[int], paths: Sequence[np.ndarray], device: torch.device, *, is_segments: bool
+    ) -> None:
+        """branch_lengths, paths: see PrefixTree. is_segments: whether the attention implementation is `segments`."""
+        branches = [_Branch(*branch) for branch in zip(branch_lengths, paths, strict=True)]
+        boundary_device = device
+        if is_segments:
+            branches = [part for branch in branches for part in _split_branch(branch)]
+            boundary_device = torch.device("cpu")
+        groups = _group_branches(branches, max_keys=sum(branch_lengths))
+        self.calls = [_build_call(group, device, boundary_device) for group in groups]
 
 
 def accept_trees(attention: AttentionFunction) -> AttentionFunction:
@@ -117,7 +86,7 @@ def _attend_to_tree(
     *args: Tensor | None,
     **kwargs: object,
 ) -> Tensor:
-    def attend(call: _Call, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+    def attend(call: _KernelCall, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
         keys = _copy_tokens(keys, call.key_positions)
         values = _copy_tokens(values, call.key_positions)
         return attention(module, queries, keys, values, *args, **kwargs | call.boundaries)[0]
@@ -126,12 +95,11 @@ def _attend_to_tree(
     if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
         # Rotary positions return fp32, which the checkpoints would otherwise keep.
         query, key, value = (states.to(torch.get_autocast_dtype(device_type)) for states in (query, key, value))
-    calls = layout.plan_calls(query, key)
-    parts = query.split([call.num_queries for call in calls], dim=2)
+    parts = query.split([call.num_queries for call in layout.calls], dim=2)
     has_dropout = bool(kwargs.get("dropout"))
     outputs = [
         checkpoint(attend, call, queries, key, value, use_reentrant=False, preserve_rng_state=has_dropout)
-        for call, queries in zip(calls, parts, strict=True)
+        for call, queries in zip(layout.calls, parts, strict=True)
     ]
     return torch.cat(outputs, dim=1)
 
@@ -142,6 +110,33 @@ def _split_branch(branch: _Branch) -> Iterator[_Branch]:
     for start in range(prefix_length, len(branch.path), size):
         path = branch.path[: start + size]
         yield _Branch(len(path) - start, path)
+
+
+def _group_branches(branches: Sequence[_Branch], *, max_keys: int) -> Iterator[list[_Branch]]:
+    group: list[_Branch] = []
+    num_keys = 0
+    for branch in branches:
+        if num_keys + len(branch.path) > max_keys:
+            yield group
+            group = []
+            num_keys = 0
+        group.append(branch)
+        num_keys += len(branch.path)
+    yield group
+
+
+def _build_call(branches: Sequence[_Branch], device: torch.device, boundary_device: torch.device) -> _KernelCall:
+    query_lengths = [branch.num_queries for branch in branches]
+    key_lengths = [len(branch.path) for branch in branches]
+    boundaries: dict[str, Tensor | int] = {
+        "cu_seq_lens_q": compute_boundaries(query_lengths, boundary_device),
+        "cu_seq_lens_k": compute_boundaries(key_lengths, boundary_device),
+        # Only an upper bound is needed, and a maximum of 1 would select flash-attention's decoding kernel.
+        "max_length_q": max(key_lengths),
+        "max_length_k": max(key_lengths),
+    }
+    positions = torch.from_numpy(np.concatenate([branch.path for branch in branches]))
+    return _KernelCall(sum(query_lengths), copy_to_device(positions, device), boundaries)
 
 
 def _copy_tokens(states: Tensor, positions: Tensor) -> Tensor:

@@ -3,14 +3,13 @@
 import itertools
 import json
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 
 import numpy as np
 
-from raylm.data.batching.batch import PackedBatch
-from raylm.data.schema import IGNORE_INDEX
 from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import AUTO, find_reasoning_markers
+from raylm.data.tokenization.table import TokenTable, gather_sequences
 from raylm.errors import first_line
 from raylm.models.greedy import generate_greedy_completions, split_last_turn
 from raylm.objectives.load import locate_tokenizer
@@ -30,9 +29,9 @@ class SampleCompletions(Callback):
     Only rank 0 generates, so it needs all weights.
     """
 
-    def __init__(self, batches: Callable[[], Iterable[PackedBatch]]) -> None:
-        """batches: returns the evaluation batches of this rank."""
-        self._batches = batches
+    def __init__(self, table: TokenTable) -> None:
+        """table: the evaluation rows."""
+        self._table = table
 
     def start(self, run: Run) -> None:
         """Writes the completions of the base model, unless the run resumes."""
@@ -50,7 +49,7 @@ class SampleCompletions(Callback):
         module = run.strategy.module
         tokenizer = locate_tokenizer(run.config.model).load()
         reader = CompletionReader(tokenizer, find_reasoning_markers(AUTO, tokenizer, run.config.model.path))
-        rows = itertools.islice(_split_conversations(self._batches()), _NUM_SAMPLES)
+        rows = itertools.islice(_split_conversations(self._table), _NUM_SAMPLES)
         module.eval()
         try:
             with use_averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
@@ -66,16 +65,10 @@ class SampleCompletions(Callback):
             )
 
 
-def _split_conversations(batches: Iterable[PackedBatch]) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """Yields the prompt and the last assistant turn of each conversation without images."""
-    for batch in batches:
-        ends = batch.seq_lengths.cumsum(0).tolist()
-        sequences = list(zip([0, *ends], ends, strict=False))
-        if len(batch.digests):  # preference pairs: only the first sequence of each
-            sequences = sequences[::2]
-        for start, stop in sequences:
-            ids = batch.input_ids[0, start:stop].numpy()
-            loss_mask = np.append(False, batch.labels[start : stop - 1].numpy() != IGNORE_INDEX)
-            parts = split_last_turn(ids, loss_mask)
-            if parts and not batch.images:
-                yield parts
+def _split_conversations(table: TokenTable) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yields the prompt and the last assistant turn of each conversation without images, or of a pair's first side."""
+    for last_of_row in np.flatnonzero(np.diff(table.rows, append=-1)):
+        sequences = gather_sequences(table, np.array([last_of_row]))
+        parts = split_last_turn(sequences.input_ids[0], sequences.loss_masks[0])
+        if parts and not sequences.images:
+            yield parts

@@ -78,6 +78,8 @@ def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarr
     """
     attention = count_attention_flops(unwrap_model(module.model).config, lengths, computed_ratio=computed_ratio)
     flops = 3 * attention  # the backward pass costs twice as much as the forward pass
+    if computed_ratio < 1:  # a tree's backward pass repeats the attention
+        flops += attention
     if interval := config.training.checkpointing_interval:
         elements = sum(matrix.elements for matrix in list_matrices(module.model).values() if not matrix.is_head)
         flops += (2 * elements * computed_ratio + attention) / interval

@@ -8,7 +8,6 @@ from functools import partial
 import psutil
 import torch
 
-from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
 from raylm.config.train import TrainConfig
 from raylm.data.estimate import estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
@@ -24,6 +23,7 @@ from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, 
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
 from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_idle_workers, warn_about_run_length
+from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
 from raylm.utils.device import resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -81,11 +81,10 @@ def plan_training(
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
     steps = length.num_steps
-    tokens_per_step = length.tokens_per_step
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
         warn_about_idle_workers(config)
-    tokens = tokens_per_step * steps
+    tokens = round(length.tokens_per_step * steps)
     flops = module.count_flops(tokens=sharing.computed_ratio, loss_tokens=data.loss_token_ratio)
     if tokens_per_second is None:
         extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=sharing.computed_ratio)
@@ -138,7 +137,7 @@ def plan_training(
         sharing_obstacle=obstacle,
         packed_sequences_per_step=config.training.sequences_per_step,
         auto_settings=describe_choice(requested, config),
-        tokens_per_step=tokens_per_step,
+        tokens_per_step=round(length.tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,
         flops=flops * tokens,

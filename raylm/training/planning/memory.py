@@ -195,7 +195,7 @@ def _estimate_memory(
     precision: str,
     on_gpu: bool,
     chosen: bool,
-    has_split_turns: bool,
+    has_split_turns: bool = False,
 ) -> Memory:
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)

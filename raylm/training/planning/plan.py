@@ -139,13 +139,13 @@ def format_plan(plan: Plan) -> list[str]:
     return lines
 
 
-
 def _describe_sharing(plan: Plan) -> str:
     if plan.sharing_obstacle:
         return f"not possible with {plan.sharing_obstacle}"
     if plan.computed_tokens == plan.tokens:
         return "saves nothing on this data"
     return f"saves {1 - plan.computed_tokens / plan.tokens:.0%} of the tokens, so {plan.computed_tokens:,} are computed"
+
 
 def _format_time(duration: Duration) -> list[str]:
     shortest = timedelta(seconds=round(duration.min_s))
@@ -158,7 +158,6 @@ def _format_time(duration: Duration) -> list[str]:
         "                tiny models, offloading, MoE models and distillation can take longer",
         "                to measure it, train a few steps and pass their tokens/s to --tokens-per-second",
     ]
-
 
 
 def _format_totals(estimates: Sequence[Memory]) -> list[str]:

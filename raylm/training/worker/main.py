@@ -202,7 +202,7 @@ def build_callbacks(
     if data.evaluation and run.strategy.rank == 0 and can_generate and not run.job.is_trial:
         from raylm.training.callbacks.completions import SampleCompletions
 
-        yield SampleCompletions(partial(data.read_evaluation, run))
+        yield SampleCompletions(data.evaluation[0])
     if config.evaluation and not run.job.replay:
         from raylm.training.callbacks.tasks import TaskScores
 

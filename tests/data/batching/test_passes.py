@@ -66,3 +66,18 @@ def test_without_packing_or_sharing_each_turn_has_its_own_pass() -> None:
     examples = [Example([np.arange(length)], 1) for length in (2, 3, 4)]
     passes = plan_passes(examples, [np.arange(3)], PassOptions(99, max_examples=1))
     assert [planned.members.tolist() for planned in passes] == [[0], [1], [2]]
+
+
+@pytest.mark.parametrize("shares_prefixes", [True, False])
+def test_one_pass_too_many_is_spread_over_all_ranks(shares_prefixes: bool) -> None:
+    sides = [np.array([row, row, row, side, side]) for row in range(20) for side in (0, 1)]
+    examples = [Example([ids], 1) for ids in sides]
+    pair_size = 7 if shares_prefixes else 10
+    passes = plan_passes(examples, [np.arange(40)], PassOptions(4 * pair_size, shares_prefixes, world_size=4))
+    assert [planned.computed_tokens for planned in passes] == [4 * pair_size] * 4 + [pair_size] * 4
+
+
+def test_short_unpacked_rows_stay_in_small_passes() -> None:
+    texts = [f"system{question}" for question in "abcdefghijklmnop"]
+    passes = plan(texts, PassOptions(32_768, shares_prefixes=True, max_examples=1))
+    assert [num_computed for _, num_computed in passes] == [14, 14]

@@ -1,11 +1,14 @@
 """A prefix tree's gradients and memory. tests/gpu checks the same trees with the GPU's attention kernels."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
 
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.models.attention.packed import register_varlen
+from raylm.models.prepare import compile_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.planning import trace
 from tests.gpu.prefix_trees import FEATURES, build_module, check_random_trees
@@ -22,6 +25,26 @@ def test_random_trees_have_the_gradients_of_separate_sequences(
         "raylm.models.attention.prefixes.MAX_MASKED_QUERIES", 7
     )  # so that these short branches are split
     check_random_trees(feature, "segments", CPU, option, num_trees=15)
+
+
+@pytest.mark.slow
+def test_checkpointed_blocks_are_compiled_once_for_all_trees(monkeypatch: pytest.MonkeyPatch) -> None:
+    graphs = []
+
+    def record(graph: torch.fx.GraphModule, inputs: list[torch.Tensor]) -> torch.fx.GraphModule:
+        graphs.append(graph)
+        return graph
+
+    torch.compiler.reset()
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=record))
+    module = build_module("plain", "segments", CPU)
+    module.model.gradient_checkpointing_enable({"use_reentrant": False})
+    compile_blocks(module.model)
+    counts = []
+    for num_turns in (3, 5, 9):
+        module(_make_conversation(num_turns, 8)).backward()
+        counts.append(len(graphs))
+    assert counts[0] == counts[-1] > 0
 
 
 def test_the_backward_pass_repeats_the_attention_dropout(monkeypatch: pytest.MonkeyPatch) -> None:

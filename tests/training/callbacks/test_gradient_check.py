@@ -197,9 +197,10 @@ def test_the_error_names_packing_if_only_packed_rows_are_wrong(
         return scale_gradient(right(*arguments, **options), 3 if is_packed else 1)
 
     monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
-    with pytest.raises(ModelError, match=r"data\.packing=false and training\.micro_batch_size=1"):
+    with pytest.raises(ModelError, match=r"=eager\..* add .*data\.packing=false and training\.micro_batch_size=1"):
         _check(tiny_model_dir, tmp_path, CHECK, "data.packing=true")
-    [message] = _check(tiny_model_dir, tmp_path, CHECK, "data.packing=false", "training.micro_batch_size=1")
+    advice = ("model.attention=eager", "data.packing=false", "training.micro_batch_size=1")
+    [message] = _check(tiny_model_dir, tmp_path, CHECK, *advice)
     assert message.startswith(AGREE)
 
 
