@@ -73,8 +73,7 @@ class TrainerConfig(BaseConfig):
     `auto`: 8 for a large dataset, and smaller steps for a small one (docs/training.md). Objectives other than `sft`
     default to 8."""
     micro_batch_size: int = Field(default=1, ge=1)
-    """Size of a rank's forward pass, in packed sequences: it computes at most this many times `data.max_seq_len`
-    tokens. A shared prefix counts once (docs/training.md)."""
+    """Maximum size of a rank's forward pass, in packed sequences. A shared prefix counts once (docs/training.md)."""
     sequence_parallel_size: int = Field(default=1, ge=1)
     """Number of ranks that split the tokens of each packed sequence among them, for long sequences
     (docs/long-context.md). Must divide `cluster.num_workers`. Needs `model.attention=segments`."""

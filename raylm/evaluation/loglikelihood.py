@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 SHOWN_CHARS = 300
 """Length of the beginning of a dataset row in its result."""
 _BRANCH_ROOM = 0.25
-"""A tree may be this much larger than the longest sequence, so that a long question fits with all its choices."""
+"""A pass may be this much larger than the longest sequence, so that a long question fits with all its choices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +227,7 @@ class LoglikelihoodScorer(ABC):
         examples = [Example([part.input_ids], int(part.loss_mask.sum()), bool(part.images)) for part in sequences]
         lengths = np.array([example.num_tokens for example in examples])
         is_long = lengths > MAX_FORWARD_TOKENS
-        long_limit = int(lengths.max(initial=0) * (1 + _BRANCH_ROOM * self._shares_prefixes))
+        long_limit = min(self._max_seq_len, int(lengths.max(initial=0) * (1 + _BRANCH_ROOM)))
         passes = []
         for indices, limit in ((np.flatnonzero(~is_long), MAX_FORWARD_TOKENS), (np.flatnonzero(is_long), long_limit)):
             options = PassOptions(limit, self._shares_prefixes)

@@ -197,7 +197,8 @@ def get_attention(model: "PreTrainedModel") -> str:
 
 def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
     """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model."""
-    if find_mixers(model.get_decoder()):  # a test could miss their error in bf16
+    layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
+    if find_mixers(model.get_decoder()) or "linear_attention" in layer_types:  # a test could miss their error in bf16
         return "recurrent layers"
     if get_attention(model) not in WITH_PREFIXES:
         return f"model.attention={get_attention(model)}"

@@ -9,10 +9,11 @@ import numpy as np
 from raylm.config.train import TrainConfig
 from raylm.data.batching.passes import count_computed_tokens
 from raylm.data.batching.reader import StepReader
+from raylm.data.batching.sampler import plan_run
 from raylm.data.tokenization.table import TokenTable
 from raylm.objectives.module import find_model_obstacle
 from raylm.objectives.roles import find_setting_obstacle
-from raylm.training.run_length import get_pass_options, plan_order
+from raylm.training.run_length import get_packing_options, get_pass_options
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -43,8 +44,15 @@ def find_obstacle(config: TrainConfig, model: "PreTrainedModel") -> str:
 
 
 def estimate_sharing(config: TrainConfig, table: TokenTable, *, shares_prefixes: bool) -> SharingEstimate:
-    """Plans the passes of up to SAMPLE_STEPS steps, spread over a run on `table`, just as the workers would."""
-    order = plan_order(config, table.unit_lengths, table.weights)
+    """Plans the passes of up to SAMPLE_STEPS steps, spread over an epoch of `table`, just as the workers would."""
+    order = plan_run(
+        table.unit_lengths,
+        get_packing_options(config),
+        num_epochs=1,
+        global_batch_size=config.training.sequences_per_step,
+        max_steps=config.training.max_steps,
+        weights=table.weights,
+    )
     reader = StepReader(table, order)
     options = get_pass_options(config, shares_prefixes=shares_prefixes, world_size=config.cluster.max_workers)
     num_labels = table.views.num_labels
@@ -60,7 +68,7 @@ def estimate_sharing(config: TrainConfig, table: TokenTable, *, shares_prefixes:
     return SharingEstimate(num_computed / num_tokens if num_tokens else 1.0, max(tree_labels))
 
 
-def warn_about_split_turns(table: TokenTable, obstacle: str) -> None:
+def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str) -> None:
     """Warns if conversations are split into many sequences whose common history can't be shared.
 
     obstacle: why the run can't share, or an empty string if it can.
@@ -69,12 +77,18 @@ def warn_about_split_turns(table: TokenTable, obstacle: str) -> None:
         obstacle = "images in a step"
     repeats = table.weights.by_source[table.weights.sources]
     cost = (repeats @ table.lengths) / max(1, repeats @ table.unit_lengths)
-    if obstacle and cost > MAX_QUIET_COST:
-        logger.warning(
-            "Training computes up to %.1f times the conversations' tokens. The chat template rewrites earlier turns, "
-            "so each turn repeats its history, and prefixes can't be shared with %s. To compute each conversation "
-            "once, set data.template to one that keeps earlier turns (docs/data.md), or train only the last turn "
-            "with data.loss_on=last_assistant.",
-            cost,
-            obstacle,
-        )
+    if not obstacle or cost <= MAX_QUIET_COST:
+        return
+    remedy = (
+        "Use a template that keeps earlier turns, such as data.template=qwen2_5 for Qwen models, or train only the "
+        "last turn with data.loss_on=last_assistant."
+    )
+    if obstacle == find_setting_obstacle(config):
+        remedy = "Remove that setting to compute each history once."
+    logger.warning(
+        "Training computes up to %.1f times the conversations' tokens. The chat template rewrites earlier turns, so "
+        "each turn repeats its history, and prefixes can't be shared with %s. %s",
+        cost,
+        obstacle,
+        remedy,
+    )

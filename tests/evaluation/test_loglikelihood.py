@@ -6,6 +6,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -13,6 +14,7 @@ from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.data.tokenization.encoder import TokenSequence
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
@@ -57,6 +59,16 @@ def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(ti
             assert line["answer"] == expected.index(max(expected))
             assert line["correct"] == (line["answer"] == 1)
             assert line["nats"] == -line["log_likelihoods"][1]
+
+
+def test_a_long_question_is_computed_once_and_apart_from_short_ones(
+    tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.objectives.roles.MAX_FORWARD_TOKENS", 50)
+    texts = [[1] * 99 + [2], [4, 4], [1] * 99 + [3]]
+    sequences = [TokenSequence(np.array(ids), np.array(ids) > 1) for ids in texts]
+    passes = _scorer(tiny_model_dir)._plan_passes(sequences)
+    assert [(planned.members.tolist(), planned.computed_tokens) for planned in passes] == [([1], 2), ([0, 2], 101)]
 
 
 def test_the_previous_model_is_freed_before_the_next_one_loads(

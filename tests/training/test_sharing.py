@@ -19,6 +19,7 @@ from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.datasets import PreparedData, prepare_data
 from raylm.training.job import WorkerJob
 from raylm.training.resolve import resolve
+from raylm.training.sharing import warn_about_split_turns
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
 from tests.in_process import train
@@ -28,7 +29,8 @@ from tests.training.support import CPU, make_config
 
 TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n"
-    "{% if loop.last and message.role == 'assistant' %}#{% endif %}{{ message.content }}<|im_end|>\n{% endfor %}"
+    "{% if loop.last and message.role == 'assistant' %}#{% endif %}{{ message.content }}"
+    "{% if message.tool_calls %}{{ message.tool_calls | tojson }}{% endif %}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 """Like Qwen3's empty thinking block, the # appears only in the last turn."""
@@ -216,12 +218,36 @@ def test_the_plan_and_the_log_show_the_saving(
     assert "rewrites earlier turns" not in caplog.text
 
 
-@pytest.mark.parametrize("advice", [None, "data.loss_on=last_assistant", "data.template=chatml"])
-def test_a_run_that_cannot_share_is_warned_and_the_advice_works(
-    advice: str | None, configure: Configure, caplog: pytest.LogCaptureFixture
+def test_a_setting_that_prevents_sharing_is_named(configure: Configure, caplog: pytest.LogCaptureFixture) -> None:
+    run_dir = train(configure("loss.neftune_alpha=5", "training.max_steps=1")).run_dir
+    assert len(re.findall(r"up to 2\.\d times .* with loss\.neftune_alpha\. Remove that", caplog.text)) == 1
+    assert read_curve(run_dir, "train/computed_tokens") == read_curve(run_dir, "train/tokens")
+
+
+@pytest.mark.parametrize("advice", ["data.loss_on=last_assistant", "data.template=qwen2_5"])
+def test_the_advice_for_a_model_that_cannot_share_works_with_tool_calls(
+    advice: str, configure: Configure, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = configure("loss.neftune_alpha=5", "training.max_steps=1", *filter(None, [advice]))
-    train(config)
-    warnings = re.findall(r"up to 2\.\d times .* shared with loss\.neftune_alpha", caplog.text)
-    assert len(warnings) == (0 if advice else 1)
-    assert read_curve(config.run.dir, "train/computed_tokens") == read_curve(config.run.dir, "train/tokens")
+    config = configure()
+    warn_about_split_turns(config, prepare(config).table, "recurrent layers")
+    assert advice in caplog.text
+    call = {"type": "function", "function": {"name": "add", "arguments": {"x": 1}}}
+    exchange = [
+        {"role": "user", "content": "1+1"},
+        {"role": "assistant", "content": "", "tool_calls": [call]},
+        {"role": "tool", "content": "2"},
+        {"role": "assistant", "content": "2"},
+    ]
+    (tmp_path / "calls.jsonl").write_text(json.dumps({"messages": exchange * 2}))
+    assert len(prepare(configure(f"data.train={tmp_path}/calls.jsonl", "data.max_seq_len=999", advice)).table.rows) == 1
+
+
+@pytest.mark.parametrize("system", ["", "9" * 40])
+def test_kto_shares_only_what_its_rows_have_in_common(system: str, configure: Configure, tmp_path: Path) -> None:
+    """Each prompt is also stored with another row's completion, but only for the baseline."""
+    rows = ({"prompt": system + str(n) * 90, "completion": f"{n}!", "label": n % 2 == 0} for n in range(4))
+    (tmp_path / "rated.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    settings = ["objective.name=kto", *(f"data.{name}={tmp_path}/rated.jsonl" for name in ("train", "eval"))]
+    trees, plain = (train(configure(*settings, f"model.attention={name}")).run_dir for name in ("segments", "eager"))
+    assert_same_run(trees, plain)
+    assert (read_curve(trees, "train/computed_tokens") < read_curve(trees, "train/tokens")) == bool(system)

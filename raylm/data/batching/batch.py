@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from raylm.data.batching.packing import join_sequences
+from raylm.data.batching.passes import MIN_SAVING
 from raylm.data.prefix_tree import PrefixTree, build_prefix_tree
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import ROW_ORIGIN
@@ -152,6 +153,9 @@ def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
     is_kept = is_first.repeat_interleave(lengths)
     sequences = [ids.numpy() for ids in batch.input_ids[0].split(lengths.tolist())]
     tree = build_prefix_tree(sequences[::2]) if batch.tree else None
+    # Without the second sequences, there may be little left to share.
+    if tree and len(tree.sources) <= min(len(tree.computed) / (1 - MIN_SAVING), batch.num_computed_tokens):
+        tree = None
     return replace(
         batch,
         input_ids=batch.input_ids[:, is_kept],

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 THREADS = 4
 """Number of a worker's threads that read micro-batches."""
-STEPS_AHEAD = 2
+STEPS_AHEAD = 1
+"""More would hold many decoded images in memory."""
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 
 PlanPasses = Callable[[StepRows], Sequence[Pass]]

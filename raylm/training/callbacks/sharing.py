@@ -28,7 +28,7 @@ class SharingLog(Callback):
         if not module.shares_prefixes:
             obstacle = find_obstacle(run.config, unwrap_model(module.model))
             obstacle = obstacle or ("this model and its teacher" if run.config.objective.teacher else "this model")
-        warn_about_split_turns(self._first_window, obstacle)
+        warn_about_split_turns(run.config, self._first_window, obstacle)
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Counts the step's tokens."""

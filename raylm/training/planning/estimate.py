@@ -76,7 +76,7 @@ def plan_training(
     config = resolve_checkpointing(config, device)
     module, trainable = build_meta_module(config, precision)
     obstacle = find_obstacle(config, unwrap_model(module.model))
-    warn_about_split_turns(data.tokenized, obstacle)
+    warn_about_split_turns(config, data.tokenized, obstacle)
     sharing = estimate_sharing(config, data.tokenized, shares_prefixes=not obstacle)
     length = estimate_steps(config, data)
     steps_per_epoch = length.steps_per_epoch
