@@ -36,7 +36,9 @@ HEADLINES = (
         "long agent conversations and data with nothing shared.",
         depends_on_cpu="partly",
         reason="On any device, raylm computes a shared prefix once per forward pass, while TRL computes it for every "
-        "conversation, so the computed token counts carry over to GPUs. Any lead beyond those counts doesn't: on a "
+        "conversation, so the computed token counts carry over to GPUs. They're for one worker: with fewer "
+        "rows per GPU, less is shared (0.58 instead of 0.25 with the same batch on eight GPUs). "
+        "Any lead beyond those counts doesn't: on a "
         "CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed conversations "
         "and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere. Its fused loss, "
         "here and in DPO and GRPO, also needs a GPU.",
