@@ -345,6 +345,8 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
         for name, value in CUDA.items():
             stack.enter_context(mock.patch.object(torch.cuda, name, value))
         stack.enter_context(mock.patch.object(metrics, "measure_peak_flops", return_value=1e12))
+        # Mode doesn't reach the threads that read micro-batches.
+        stack.enter_context(mock.patch("torch.Tensor.pin_memory", lambda tensor: tensor))
         stack.enter_context(mock.patch.object(flex_module, "compile_friendly_flex_attention", flex))
         stack.enter_context(mock.patch("torch.nn.attention.varlen.varlen_attn", varlen))
         stack.enter_context(mock.patch("raylm.models.attention.state_space._import_fla", return_value=FLA))

@@ -424,7 +424,6 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
     with (
         pretended_gpu(),
         mock.patch("raylm.training.run.find_resources", return_value=Resources(use_gpu=True)),
-        mock.patch("torch.Tensor.pin_memory", lambda tensor: tensor),  # the pretended GPU doesn't reach other threads
     ):
         for name in ("first", "second"):
             in_process.train(settings, {"run.dir": folder / name, "export.enabled": False})
