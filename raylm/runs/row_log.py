@@ -5,11 +5,10 @@ workers has a new folder, and repeats the steps after its checkpoint. A record n
 file has in this attempt (attempts.py).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,12 +18,6 @@ from raylm.runs.run_dir import RunDir
 
 TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
 """A row in a step (from 1). loss: in nats, the mean over its labels, or that of the pair."""
-
-
-_SPIKE_WINDOW = 10
-"""Number of previous steps with which a step is compared."""
-_MIN_SPIKE_RATIO = 1.5
-"""Ratio to the median of these steps above which a value is a spike."""
 
 
 class OutlierRow(NamedTuple):
@@ -140,15 +133,3 @@ def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
 def get_row_numbers(rows: np.ndarray) -> np.ndarray:
     """Returns the lines of rows, or their numbers from 1 if the file has no lines or is a single one. rows: ROW."""
     return np.maximum(rows["line"], rows["index"] + 1)
-
-
-def find_spikes(metrics: Sequence[Mapping[str, Any]], count: int = 3) -> list[dict[str, Any]]:
-    """Returns the steps whose loss or gradient norm was far above the median of the steps before, the largest first."""
-    spikes = []
-    for key, name in (("train/loss", "loss"), ("train/grad_norm", "gradient norm")):
-        points = [(line["step"], line[key]) for line in metrics if key in line]
-        for index, (step, value) in enumerate(points[_SPIKE_WINDOW:], _SPIKE_WINDOW):
-            usual = median(previous for _, previous in points[index - _SPIKE_WINDOW : index])
-            if value > _MIN_SPIKE_RATIO * usual > 0:
-                spikes.append({"step": step, "metric": name, "value": value, "usual": usual})
-    return sorted(spikes, key=lambda spike: -spike["value"] / spike["usual"])[:count]

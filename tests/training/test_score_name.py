@@ -6,10 +6,8 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.attempts import Attempt, append_attempt, describe_changes
+from raylm.runs.attempts import Attempt, describe_changes
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_checkpoint, list_checkpoints
-from raylm.runs.reports.curves import read_series
-from raylm.runs.reports.overview import read_overview
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.datasets import prepare_data
 from raylm.training.resolve import resolve
@@ -65,9 +63,9 @@ class Losses(Callback):
         run.log({"eval/loss": [2.39, 2.97, 2.82, 2.7][run.step - 1]})
 
 
-@pytest.mark.parametrize(("name", "last", "best", "first_loss"), [("new rows", 4, 4, 2.97), ("old rows", 3, 1, 2.39)])
+@pytest.mark.parametrize(("name", "last", "best"), [("new rows", 4, 4), ("old rows", 3, 1)])
 def test_a_run_with_harder_rows_keeps_its_progress(
-    tiny_model_dir: Path, tmp_path: Path, name: str, last: int, best: int, first_loss: float
+    tiny_model_dir: Path, tmp_path: Path, name: str, last: int, best: int
 ) -> None:
     settings = ["data.eval=unused.json", "training.eval_interval_steps=1", "training.early_stopping_patience=2"]
     settings += ["training.max_steps=4", "checkpoint.keep_last=1", f"training.callbacks=[{__file__}:Losses]"]
@@ -80,6 +78,3 @@ def test_a_run_with_harder_rows_keeps_its_progress(
     assert find_checkpoint(checkpoints, "best") == find_checkpoint(checkpoints, best)
     assert list_checkpoints(checkpoints) == [find_checkpoint(checkpoints, step) for step in (1, last)]
     assert bool(describe_changes(*attempts)) == (name == "new rows")
-    for attempt in attempts:
-        append_attempt(tmp_path, attempt)
-    assert f"went from {first_loss} " in read_overview(tmp_path, read_series(tmp_path)).summary

@@ -7,8 +7,6 @@ from typing import Any
 
 import numpy as np
 
-from raylm.errors import RunDirError
-from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.metrics import read_events
 from raylm.runs.reports.curves import Series
 from raylm.runs.run_dir import MARKER, RunDir
@@ -36,14 +34,12 @@ class RunState:
 class RunOverview:
     """The top of the page of a run.
 
-    summary: how its reward or loss has changed.
     latest: the newest value of each metric.
     num_steps: None before the workers start.
     remaining_s: None unless it is taking steps.
     """
 
     state: RunState
-    summary: str
     latest: dict[str, float]
     step: int
     num_steps: int | None
@@ -61,19 +57,7 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     remaining_s = None
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
-    latest = select_latest(series)
-    if "eval/loss" in series:
-        series = {**series, "eval/loss": _select_comparable(run_dir, series["eval/loss"])}
-    return RunOverview(state, summarize_metrics(series), latest, step, num_steps, remaining_s)
-
-
-def _select_comparable(run_dir: Path, losses: Series) -> Series:
-    """Returns the evaluation losses since the validation set last changed."""
-    try:
-        is_comparable = losses.steps >= find_first_comparable_step(read_attempts(run_dir))
-    except RunDirError:  # a run in another format still has a page
-        return losses
-    return Series(losses.steps[is_comparable], losses.values[is_comparable])
+    return RunOverview(state, select_latest(series), step, num_steps, remaining_s)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
@@ -99,20 +83,3 @@ def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
 def find_last_step(series: Mapping[str, Series]) -> int:
     """Returns the last step that has a metric, or 0."""
     return max((int(metric.steps[-1]) for metric in series.values()), default=0)
-
-
-def summarize_metrics(series: Mapping[str, Series]) -> str:
-    """Returns how the reward or the loss of a run has changed, in one or two sentences. Empty with fewer than two
-    values."""
-    names = {"train/reward": "mean reward", "eval/loss": "evaluation loss", "train/loss": "training loss"}
-    for key, name in names.items():
-        if key in series and len(series[key].values) > 1:
-            values = series[key].values
-            count = 1 if key == "eval/loss" else 1 + len(values) // 10  # values of single steps are noisy
-            last = values[-count:].mean()
-            text = f"The {name} went from {values[:count].mean():.4g} to {last:.4g}."
-            best = values.argmin()
-            if key == "eval/loss" and last > 1.01 * values[best]:
-                return f"{text} It was lowest after step {series[key].steps[best]} ({values[best]:.4g})."
-            return text
-    return ""

@@ -26,7 +26,7 @@ from raylm.runs.metrics import STARTING, JsonlTail, read_events, read_metrics
 from raylm.runs.reports.curves import build_panels, read_series
 from raylm.runs.reports.explain import extract_prompt_text
 from raylm.runs.reports.overview import LAST_PHASES, read_overview
-from raylm.runs.row_log import find_outlier_rows, find_spikes, format_row_names, read_trained_rows, sort_by_loss
+from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
 from raylm.utils.formatting import format_duration
 
@@ -81,9 +81,6 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         steps.setdefault(line["step"], {}).update(line)
     eval_keys = {key for line in metrics for key in line if key.startswith("eval/")}
     evaluations = [line for line in steps.values() if not eval_keys.isdisjoint(line)]
-    outliers: dict[str, Any] = {}
-    if config and not config.objective.is_online:
-        outliers = _tabulate_outliers(run, metrics)
     return render(
         "runs/reports/details.html.jinja",
         linked_name=linked_name,
@@ -100,7 +97,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         has_more_evaluations=len(evaluations) > _MAX_EVALUATIONS,
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
         samples=_read_completions(run) if run.completions.is_file() else _read_rollouts(run),
-        **outliers,
+        outlier_rows=_tabulate_outliers(run) if config and not config.objective.is_online else [],
         data={name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()},
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_tabulate_checkpoints(run),
@@ -149,18 +146,14 @@ def _tabulate_checkpoints(run: RunDir) -> list[dict[str, Any]]:
     ]
 
 
-def _tabulate_outliers(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the rows that have raised the loss most, and the steps with spikes and their worst rows."""
+def _tabulate_outliers(run: RunDir) -> list[dict[str, JsonValue]]:
+    """Returns the rows that have raised the loss most."""
     records = read_trained_rows(run)
     if not len(records):
-        return {}
+        return []
     outliers = find_outlier_rows(records, 5)
-    spikes = find_spikes(metrics)
-    for spike in spikes:
-        rows = records[records["step"] == spike["step"]]
-        spike["rows"] = ", ".join(format_row_names(run, sort_by_loss(rows)[:3]["row"]))
     names = format_row_names(run, np.array([outlier.record["row"] for outlier in outliers], ROW_ORIGIN))
-    rows = [
+    return [
         {
             "name": name,
             "copies": outlier.copies,
@@ -169,7 +162,6 @@ def _tabulate_outliers(run: RunDir, metrics: Sequence[dict[str, Any]]) -> dict[s
         }
         for name, outlier in zip(names, outliers, strict=True)
     ]
-    return {"outlier_rows": rows, "spikes": spikes}
 
 
 def _read_completions(run: RunDir) -> list[_Sample]:

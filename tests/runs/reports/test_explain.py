@@ -21,7 +21,7 @@ from raylm.config.ui import UiConfig
 from raylm.data.preview import preview_rows
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
-from raylm.runs.row_log import find_outlier_rows, find_spikes, read_trained_rows
+from raylm.runs.row_log import find_outlier_rows, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
@@ -187,7 +187,5 @@ def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path
     assert all("⟦yes" in text for text in texts.values())
 
 
-def test_steps_that_stand_out() -> None:
-    lines = [{"step": step, "train/loss": 30.0 if step == 20 else 3.0} for step in range(1, 40)]
-    assert find_spikes(lines) == [{"step": 20, "metric": "loss", "value": 30.0, "usual": 3.0}]
+def test_a_run_without_rows_has_no_outliers() -> None:
     assert find_outlier_rows(np.zeros(0)) == []

@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from raylm.config.base import flatten_settings
@@ -14,8 +13,6 @@ from raylm.errors import RunDirError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
-from raylm.runs.reports.curves import Series
-from raylm.runs.reports.overview import summarize_metrics
 from raylm.runs.reports.run_report import (
     _list_changed_settings,
     sum_phase_seconds,
@@ -75,7 +72,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     rows = page.rows()
     lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
-    assert "run done The evaluation loss went from" in read_words(page)
+    assert "run done step" in read_words(page)
     assert (rows["method"], rows["strategy"], rows["workers"], rows["precision"]) == (
         ["full"],
         ["single"],
@@ -150,7 +147,7 @@ def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) ->
     ]
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
     page = Page(write_run_report(tmp_path).read_text())
-    assert "The mean reward went from 0.25 to 0.5." in page.text
+    assert page.rows()["reward"] == ["0.5"]
     assert "Say yes. best in step 1, reward 1Yes. worst in step 1, reward 0No." in read_words(page)
 
 
@@ -202,15 +199,3 @@ def test_settings_as_a_list(tmp_path: Path) -> None:
     }
     flat = flatten_settings(config)
     assert (flat["lora.rank"], flat["rollout"], flat["optimizer.learning_rates"]) == (16, None, {"head": 0.1})
-
-
-@pytest.mark.parametrize(
-    ("losses", "text"),
-    [
-        ([3.0, 2.0, 1.9], "The evaluation loss went from 3 to 1.9."),
-        ([3.0, 1.0, 2.0], "The evaluation loss went from 3 to 2. It was lowest after step 1 (1)."),
-        ([1.0], ""),
-    ],
-)
-def test_the_summary_says_how_the_loss_has_changed(losses: list[float], text: str) -> None:
-    assert summarize_metrics({"eval/loss": Series(np.arange(len(losses)), np.array(losses))}) == text
