@@ -71,12 +71,12 @@ def test_differences_are_listed_with_the_runs_that_have_each_value(tmp_path: Pat
         (tmp_path / name / "config.yaml").write_text(settings)
     differences = compare_runs([tmp_path / name for name in "abc"])
     assert format_differences("abc", differences) == [
-        "data.train.0.path",
-        "  x.json  a, b",
-        "  y.json  c",
         "optimizer.learning_rate",
         "  0.0001  a, c",
         "  0.001   b",
+        "data.train.0.path",
+        "  x.json  a, b",
+        "  y.json  c",
     ]
 
 

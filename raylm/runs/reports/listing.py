@@ -56,6 +56,32 @@ SORT_KEYS = tuple(field.name for field in fields(RunSummary))
 # With these column widths, lines have at most 100 characters for usual names.
 _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
+_HYPERPARAMETERS = (
+    "training.method",
+    "objective.name",
+    "optimizer.learning_rate",
+    "training.global_batch_size",
+    "training.num_epochs",
+    "training.max_steps",
+    "lora.rank",
+    "data.max_seq_len",
+)
+_COMPARISON_ORDER = (
+    *_HYPERPARAMETERS,
+    "lora.",
+    "lisa.",
+    "optimizer.",
+    "schedule.",
+    "objective.",
+    "loss.",
+    "rollout.",
+    "model.",
+    "data.",
+    "",
+)
+"""Key prefixes, most important first."""
+_DEPENDENT_SECTIONS = ("lora", "lisa", "fsdp", "deepspeed", "rollout")
+"""Sections that only apply to some methods, strategies or objectives."""
 
 
 def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
@@ -101,11 +127,26 @@ def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
 
 
 def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
-    """Returns the settings in which runs differ: dotted key -> one value per run."""
-    trees = [flatten(_add_default_sections(_read_settings(run))) for run in runs]
-    keys = sorted({key for tree in trees for key in tree} - {"run.dir"})
-    table = {key: [tree.get(key) for tree in trees] for key in keys}
-    return {key: values for key, values in table.items() if any(value != values[0] for value in values)}
+    """Returns the settings in which runs differ, hyperparameters first: dotted key -> one value per run.
+
+    A section such as `lora` is only compared between the runs that use it, so its defaults don't bury the rest.
+    """
+    configs = [_add_default_sections(_read_settings(run)) for run in runs]
+    trees = [flatten(config) for config in configs]
+    differences = {}
+    for key in sorted({key for tree in trees for key in tree} - {"run.dir"}, key=_rank_setting):
+        values = [tree.get(key) for tree in trees]
+        compared = values
+        section = key.partition(".")[0]
+        if section in _DEPENDENT_SECTIONS and key not in _HYPERPARAMETERS:
+            compared = [value for value, config in zip(values, configs, strict=True) if config.get(section)]
+        if any(value != compared[0] for value in compared):
+            differences[key] = values
+    return differences
+
+
+def _rank_setting(key: str) -> tuple[int, str]:
+    return next(index for index, prefix in enumerate(_COMPARISON_ORDER) if key.startswith(prefix)), key
 
 
 def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:

@@ -65,7 +65,7 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
         page.get_by_label("Select later").wait_for()  # the table was replaced, and has kept the selection
         page.get_by_label(f"Select {MARKUP}").check()
         page.get_by_role("button", name="Compare").click()
-        expect(page.get_by_role("row", name="first")).to_contain_text("0.001")
+        expect(page.get_by_role("row", name="learning_rate")).to_contain_text("0.001")
         assert read_trace(page, 1) == {1: 9, 2: 8, 3: 7}
         page.mouse.move(*locate_point(page, 2, trace=1))
         expect(page.locator(".hovertext")).to_contain_text(f"{MARKUP}: train/loss")

@@ -86,13 +86,23 @@ def test_a_comparison_has_the_settings_that_differ(client: TestClient, folder: P
     write_run(folder / "c #1", [1], {"training.method": "lora", "optimizer.learning_rate": 1e-4, "lora.rank": 8})
     page = show(client, "compare", run=["a&b", "c #1"])
     assert page.tables[0] == [
-        ["run", "result", "step", "lora.rank", "optimizer.learning_rate"],
-        ["a&b", "loss 2", "1", "16", "0.001"],
-        ["c #1", "loss 1", "1", "8", "0.0001"],
+        ["run", "a&b", "c #1"],
+        ["result", "loss 2", "loss 1"],
+        ["step", "1", "1"],
+        ["optimizer.learning_rate", "0.001", "0.0001"],
+        ["lora.rank", "16", "8"],
     ]
     (panel,) = client.get(f"/{page.find('raylm-curves')[0]['data-src']}").json()
     assert [curve["run"] for curve in panel["curves"]] == ["a&b", "c #1"]
     assert "Compare at most 10" in client.get("/views/compare", params={"run": ["a&b"] * 11}).text
+
+
+def test_lora_settings_are_only_compared_between_lora_runs(client: TestClient, folder: Path) -> None:
+    write_run(folder / "full", [1], {"training.method": "full", "data.shuffle": False})
+    write_run(folder / "lora", [1], {"training.method": "lora"})
+    write_run(folder / "dora", [1], {"training.method": "lora", "lora.use_dora": True})
+    settings = list(show(client, "compare", run=["full", "lora", "dora"]).rows())[3:]
+    assert settings == ["training.method", "optimizer.learning_rate", "lora.rank", "lora.use_dora", "data.shuffle"]
 
 
 def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path) -> None:
