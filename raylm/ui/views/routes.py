@@ -26,6 +26,7 @@ from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog
 from raylm.ui.views.job_states import combine_states, name_job_state
+from raylm.ui.views.log import read_run_log
 from raylm.ui.views.sweeps import read_sweep
 
 MAX_COMPARED_RUNS = 10
@@ -85,6 +86,7 @@ def create_router(config: UiConfig) -> APIRouter:
             name=name,
             title=path.name if name == "." else name,
             overview=overview,
+            log=read_run_log(path, job),
             job=job,
             read_only=config.read_only,
             has_files=has_files,

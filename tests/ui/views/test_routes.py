@@ -70,6 +70,11 @@ def test_a_refused_start_does_not_change_the_state_of_a_run(client: TestClient, 
     assert show(client, "run", name="run").text.split()[:2] == ["run", "done"]
 
 
+def test_a_run_from_the_command_line_shows_its_events_as_a_log(client: TestClient, folder: Path) -> None:
+    EventsWriter(write_run(folder / "run", [1])).write_message(warning=NASTY)
+    assert f"warning: {NASTY}" in show(client, "run", name="run").text
+
+
 def test_a_damaged_run_is_listed_with_its_problem(client: TestClient, folder: Path) -> None:
     write_run(folder / "good", [1])
     (write_run(folder / "bad", [1]) / "config.yaml").write_text("model: m\n")
