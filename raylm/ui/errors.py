@@ -9,6 +9,8 @@ from starlette.exceptions import HTTPException
 
 from raylm.errors import RaylmError
 from raylm.serving.middleware.asgi import make_error_body
+from raylm.ui.fine_tuning.advice import adapt_for_api, adapt_for_page
+from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.folder import NotFoundError
 
 _MAX_FAULTS = 10
@@ -31,8 +33,13 @@ def make_error_response(
 
 
 def _respond_with_error(request: Request, error: RaylmError) -> Response:
-    """Responds with the message of the command line."""
-    return make_error_response(404 if isinstance(error, NotFoundError) else 400, str(error))
+    """Responds with the command line's message, without advice that the sender can't follow."""
+    message = str(error)
+    if request.url.path.startswith("/views/"):
+        message = adapt_for_page(message)
+    elif request.url.path.startswith("/v1/fine_tuning/"):
+        message = adapt_for_api(message)
+    return make_error_response(404 if isinstance(error, NotFoundError) else 400, message)
 
 
 def _respond_to_invalid_request(request: Request, error: RequestValidationError) -> Response:
@@ -42,6 +49,8 @@ def _respond_to_invalid_request(request: Request, error: RequestValidationError)
         return make_error_response(400, "The request body is not valid JSON.")
     # A location starts with the part of the request, such as `body` or `query`.
     fields = [".".join(map(str, fault["loc"][1:] or fault["loc"])) for fault in faults]
+    if request.url.path.startswith("/views/"):
+        fields = [LABELS.get(field.rpartition(".")[2], field) for field in fields]
     problems = [fault["msg"].removeprefix("Value error, ").rstrip(".") for fault in faults]
     for index, fault in enumerate(faults):
         if fault["type"] == "extra_forbidden":

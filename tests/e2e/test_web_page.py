@@ -45,7 +45,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(
             page.get_by_label("Role of agent_reply").select_option("response")
             page.get_by_label("System prompt").fill(SYSTEM)
             page.get_by_label("Run name").fill("support")
-            page.get_by_label("Recipe").select_option("full")
+            page.get_by_label("Method").select_option("full")
             page.get_by_label("Epochs").fill("3")
             page.get_by_label("Learning rate").fill("0.003")
             expect(page.locator(".yaml")).to_contain_text("learning_rate: 0.003", timeout=WAIT_MS)

@@ -7,6 +7,8 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
+from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
+from raylm.ui.fine_tuning.request import JobRequest
 
 
 def write_run(
@@ -25,3 +27,14 @@ def write_run(
     metrics.close()
     events.write(last_phase)
     return path
+
+
+def write_job(folder: Path, **fields: object) -> JobFolder:
+    """Writes a queued job for the run `mine`, without starting it. fields: of its request."""
+    job = JobFolder(folder / ".raylm-ui/jobs/ftjob-0000000000000000")
+    job.path.mkdir(parents=True)
+    request = JobRequest.model_validate({"model": "org/base", "training_file": "none", **fields})
+    record = JobRecord(id=job.path.name, created_at=0, run_name="mine", request=request)
+    (job.path / RECORD_FILE).write_text(record.model_dump_json())
+    job.append("queued")
+    return job

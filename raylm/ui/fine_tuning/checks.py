@@ -4,7 +4,6 @@
 so that the request can be refused. The cost: a large file delays the response, and is tokenized again by the run.
 """
 
-import re
 import tempfile
 import threading
 from collections.abc import Sequence
@@ -13,7 +12,6 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.errors import DataError
 
 if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
@@ -22,13 +20,6 @@ if TYPE_CHECKING:
     from raylm.training.resolve import ResolvedRun
 
 _NUM_PREVIEW_ROWS = 3
-_REMEDIES = {
-    r", or set data\.on_bad_row=quarantine": " and upload the file again",
-    r"set `format: \w+` for this dataset": "give roles (`columns`) only to the columns that you want to use",
-    r"data\.max_seq_len or change data\.truncation": "Max row tokens (`max_seq_len`)",
-    r", or set data\.(role_map=\{.*?\}|allow_special_tokens=true)": "",
-}
-"""Advice about settings that a request doesn't have -> what its sender can do instead."""
 IMPORT_LOCK = threading.Lock()
 """transformers imports its modules on first use, which fails if two threads do it at the same time."""
 
@@ -50,16 +41,7 @@ def check_rows(config: TrainConfig) -> CheckedRows:
         "training": {"global_batch_size", "num_epochs", "max_steps"},
         "cluster": {"num_workers"},
     }
-    try:
-        return _check_cached(config.model_dump_json(exclude_unset=True, exclude=ignored))
-    except DataError as error:
-        raise DataError(error.where, _adapt_advice(error.problem), _adapt_advice(error.remedy)) from None
-
-
-def _adapt_advice(text: str) -> str:
-    for pattern, remedy in _REMEDIES.items():
-        text = re.sub(pattern, remedy, text)
-    return text
+    return _check_cached(config.model_dump_json(exclude_unset=True, exclude=ignored))
 
 
 @lru_cache(maxsize=16)

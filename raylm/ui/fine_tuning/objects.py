@@ -25,6 +25,7 @@ from raylm.config.train import get_default_learning_rate
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
+from raylm.ui.fine_tuning.advice import adapt_for_api
 from raylm.ui.fine_tuning.job_folder import JobState
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 from raylm.ui.fine_tuning.request import DpoOptions
@@ -118,7 +119,7 @@ def describe_job(job: FineTuneJob) -> JobObject:
         finished_at=int(end.time) if end and job.state != "paused" else None,
         status=_STATUSES[job.state],
         state=job.state,
-        error=Error(code="training_failed", message=job.error) if job.state == "failed" else None,
+        error=Error(code="training_failed", message=adapt_for_api(job.error)) if job.state == "failed" else None,
         model=request.model,
         fine_tuned_model=job.record.run_name if has_succeeded else None,
         run=job.record.run_name,

@@ -18,6 +18,7 @@ RECIPES: dict[RecipeName, str] = {
     "full": "Full: all weights",
 }
 """Recipe -> its label on the page."""
+LORA_RECIPES = ("lora", "qlora")
 MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3.5-4B": "lora",
     "google/gemma-4-E4B-it": "lora",

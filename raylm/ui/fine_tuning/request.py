@@ -8,10 +8,11 @@ from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
-from raylm.ui.fine_tuning.recipes import RecipeName
+from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RecipeName
 
 T = TypeVar("T")
 
+JobObjective = Literal["sft", "dpo"]
 ColumnKey = Literal[
     "prompt",
     "response",
@@ -100,6 +101,8 @@ class JobRequest(_ClosedModel):
     integrations: list[object] | None = None
 
     recipe: RecipeName | None = None
+    lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
+    """vLLM can't serve higher ranks."""
     columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(min_length=1, max_length=100)]] = {}
     system: Annotated[str, Field(max_length=100_000)] | None = None
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
@@ -130,12 +133,14 @@ class JobRequest(_ClosedModel):
             raise ValueError("hyperparameters excludes the hyperparameters in method. Remove one of them")
         if self.learning_rate and self.options.learning_rate_multiplier:
             raise ValueError("learning_rate excludes learning_rate_multiplier. Remove one of them")
+        if self.lora_rank and self.recipe and self.recipe not in LORA_RECIPES:
+            raise ValueError(f"recipe={self.recipe} excludes lora_rank. Remove one of them")
         if self.eval_ratio and self.validation_file:
             raise ValueError("eval_ratio excludes validation_file. Remove one of them")
         return self
 
     @property
-    def objective(self) -> Literal["sft", "dpo"]:
+    def objective(self) -> JobObjective:
         """Value of `objective.name`."""
         return "dpo" if self.method and self.method.type == "dpo" else "sft"
 

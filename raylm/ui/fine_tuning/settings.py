@@ -64,7 +64,7 @@ def _check_limits(config: UiConfig, request: JobRequest) -> None:
         raise ConfigError("model", problem, suggest_name(request.model, models))
     num_cores = os.cpu_count() or 1
     if config.cluster_address is None and request.num_workers > num_cores:
-        raise ConfigError("num_workers", "is more than this machine has cores.", f"Use at most {num_cores}.")
+        raise ConfigError("cluster.num_workers", "is more than this machine has cores.", f"Use at most {num_cores}.")
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:
@@ -85,6 +85,7 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.allow_image_paths": False,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),
+        "lora.rank": request.lora_rank,
         "data.packing": False if request.options.batch_size else None,  # OpenAI's batch size counts rows
         "training.global_batch_size": request.options.batch_size or "auto",
         "training.num_epochs": request.options.n_epochs or "auto",

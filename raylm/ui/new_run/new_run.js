@@ -4,13 +4,21 @@ class NewRunForm extends HTMLElement {
   static #DELAY_MS = 400
   #update = new AbortController()
   #timer
+  // A cloned job's `columns`, sent as is until a role or the file changes. The menus can't express the order of a join.
+  #clonedColumns
 
-  connectedCallback() {
+  async connectedCallback() {
     this.form = this.querySelector("form")
     this.fields = this.form.elements
     this.form.addEventListener("input", event => this.#handleInput(event.target))
     this.form.addEventListener("submit", event => event.preventDefault())
     this.fields.start.addEventListener("click", () => this.#start())
+    this.#disableUnused()
+    if (!this.fields.training_file.value) return
+    this.#clonedColumns = JSON.parse(this.dataset.columns)
+    await this.#changeFile(this.fields.training_file)
+    this.#showClonedRoles()
+    this.#scheduleUpdate()
   }
 
   disconnectedCallback() {
@@ -34,47 +42,71 @@ class NewRunForm extends HTMLElement {
   }
 
   async #handleInput(control) {
-    const {upload, training_file, model, recipe, start} = this.fields
-    if (control === model) recipe.value = model.selectedOptions[0].dataset.recipe
-    if (control === upload || control === training_file) {
-      this.#cancelUpdate()
-      start.disabled = true
-      for (const name of ["preview", "plan"]) this.#part(name).replaceChildren()
-      await this.#changeFile(control === upload ? upload.files[0] : null)
-    }
+    const {training_file, validation_file, model, recipe} = this.fields
+    const field = control.type === "file" ? this.fields[control.dataset.for] : control
+    if (field === model) recipe.value = model.selectedOptions[0].dataset.recipe
+    if (field === training_file || "column" in field.dataset) this.#clonedColumns = null
+    if (field === training_file || field === validation_file) await this.#changeFile(field)
+    this.#disableUnused()
+    this.#scheduleUpdate()
+  }
+
+  // Disabled numbers are hidden and left out of the request.
+  #disableUnused() {
+    const {lora_rank, recipe, beta, method, eval_ratio, validation_file} = this.fields
+    lora_rank.disabled = !("lora" in recipe.selectedOptions[0].dataset)
+    beta.disabled = method.value !== "dpo"
+    eval_ratio.disabled = validation_file.value !== ""
+  }
+
+  #scheduleUpdate() {
+    const {training_file, validation_file} = this.fields
     const signal = this.#cancelUpdate()
     this.#part("start").replaceChildren()
-    if (!training_file.value || training_file.disabled) return
+    if (!this.isConnected || !training_file.value || training_file.disabled || validation_file.disabled) return
     for (const name of ["preview", "plan"]) this.#part(name).ariaBusy = true
     this.#timer = setTimeout(() => this.#showPreviewAndPlan(signal), NewRunForm.#DELAY_MS)
   }
 
-  // Uploads a file, if there is one, and shows the first rows of the training file.
-  async #changeFile(file) {
-    const {upload, training_file, objective} = this.fields
-    const rows = this.#part("rows")
-    upload.disabled = training_file.disabled = true
+  // Uploads the file chosen next to a menu, if there is one, and shows the first rows of a training file.
+  async #changeFile(select) {
+    const {training_file, method, start} = this.fields
+    const upload = this.querySelector(`[data-for=${select.name}]`)
+    const part = this.#part(select.name)
+    this.#cancelUpdate()
+    for (const name of ["preview", "plan"]) this.#part(name).replaceChildren()
+    for (const control of [start, upload, select]) control.disabled = true
     try {
-      if (file) await this.#upload(file)
-      rows.replaceChildren()
-      if (training_file.value) await showFragment(rows, `views/new/rows?file=${training_file.value}`)
-      objective.value = rows.querySelector("table")?.dataset.objective ?? objective.value
+      if (upload.files.length) await this.#upload(upload.files[0], select)
+      part.replaceChildren()
+      if (select === training_file && select.value) await showFragment(part, `views/new/rows?file=${select.value}`)
+      if (!this.#clonedColumns) method.value = part.querySelector("table")?.dataset.objective ?? method.value
     } catch (error) {
-      showError(rows, error)
+      showError(part, error)
     }
     upload.value = ""
-    upload.disabled = training_file.disabled = false
+    for (const control of [upload, select]) control.disabled = false
   }
 
-  async #upload(file) {
-    const {training_file} = this.fields
-    training_file.value = ""
-    this.#showNote("rows", `Uploading ${file.name}…`)
+  async #upload(file, select) {
+    const {training_file, validation_file} = this.fields
+    select.value = ""
+    this.#showNote(select.name, `Uploading ${file.name}…`)
     const body = new FormData()
     body.append("purpose", "fine-tune")
     body.append("file", file)
     const {id, filename} = await (await call("v1/files", {method: "POST", body})).json()
-    training_file.add(new Option(filename, id, false, true), 1)
+    for (const menu of [training_file, validation_file]) menu.add(new Option(filename, id), 1)
+    select.value = id
+  }
+
+  #showClonedRoles() {
+    const roles = Object.entries(this.#clonedColumns)
+    if (!roles.length) return
+    for (const select of this.querySelectorAll("select[data-column]")) {
+      const [role] = roles.find(([, names]) => [names].flat().includes(select.dataset.column)) ?? [""]
+      if ([...select.options].some(option => option.value === role)) select.value = role
+    }
   }
 
   async #showPreviewAndPlan(signal) {
@@ -108,16 +140,16 @@ class NewRunForm extends HTMLElement {
   // Returns the body of `POST /v1/fine_tuning/jobs`. Empty controls are undefined, so JSON omits them.
   #buildRequest() {
     const read = (...names) => Object.fromEntries(names.map(name => {
-      const {value, type} = this.fields[name]
-      if (value === "") return [name, undefined]
+      const {value, type, disabled} = this.fields[name]
+      if (value === "" || disabled) return [name, undefined]
       return [name, type === "number" ? Number(value) : value]
     }))
-    const type = this.fields.objective.value
+    const type = this.fields.method.value
     return {
-      ...read("training_file", "model", "recipe", "system", "suffix", "seed"),
-      ...read("learning_rate", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
-      method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size")}},
-      columns: this.#readColumns(),
+      ...read("training_file", "validation_file", "model", "recipe", "system", "suffix", "seed"),
+      ...read("learning_rate", "lora_rank", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
+      method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size", "beta")}},
+      columns: this.#clonedColumns ?? this.#readColumns(),
     }
   }
 

@@ -10,11 +10,14 @@ from fastapi.responses import HTMLResponse
 
 from raylm.config.ui import UiConfig
 from raylm.pages.render import render
-from raylm.ui.fine_tuning.jobs import choose_run_dir
-from raylm.ui.fine_tuning.recipes import RECIPES, get_default_recipe, list_models
+from raylm.ui.fine_tuning.advice import adapt_for_page
+from raylm.ui.fine_tuning.fields import LABELS
+from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
+from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RECIPES, get_default_recipe, list_models
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
 from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
+from raylm.ui.new_run.clone import read_form_values
 from raylm.ui.new_run.first_rows import read_upload_start
 from raylm.ui.new_run.plan import compute_plan
 from raylm.utils.formatting import format_gib
@@ -30,7 +33,8 @@ def create_router(config: UiConfig) -> APIRouter:
     planning = asyncio.Lock()  # plans that run together would measure a slower device
 
     @router.get("")
-    def show_form() -> str:
+    def show_form(clone: str | None = None) -> str:
+        job = find_job(config, clone) if clone else None
         return render(
             "ui/new_run/form.html.jinja",
             config=config,
@@ -38,6 +42,10 @@ def create_router(config: UiConfig) -> APIRouter:
             suffixes=SUFFIXES,
             models={model: get_default_recipe(model) for model in list_models(config)},
             recipes=RECIPES,
+            lora_recipes=LORA_RECIPES,
+            labels=LABELS,
+            original=job.record.run_name if job else None,
+            values=read_form_values(job) if job else {"eval_ratio": 0.1},
         )
 
     @router.get("/rows")
@@ -57,7 +65,14 @@ def create_router(config: UiConfig) -> APIRouter:
             rows.append((row.where.rpartition(": ")[2], row, spans))
         run_dir = choose_run_dir(config, request)
         yaml = checked.format_yaml(run_dir)
-        return render("ui/new_run/preview.html.jinja", checked=checked, rows=rows, yaml=yaml, name=run_dir.name)
+        return render(
+            "ui/new_run/preview.html.jinja",
+            checked=checked,
+            rows=rows,
+            yaml=yaml,
+            name=run_dir.name,
+            adapt=adapt_for_page,
+        )
 
     @router.post("/plan")
     async def show_plan(request: JobRequest, connection: Request, gpu_memory_gib: _Gib = None) -> str:

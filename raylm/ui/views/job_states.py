@@ -1,6 +1,7 @@
 """The state of a run that a job has started. The job knows more than the run directory, which is empty at first."""
 
 from raylm.runs.reports.overview import RunState
+from raylm.ui.fine_tuning.advice import adapt_for_page
 from raylm.ui.fine_tuning.jobs import FineTuneJob
 
 
@@ -15,5 +16,5 @@ def combine_states(job: FineTuneJob, run: RunState) -> RunState:
     if name == "running":
         return RunState(name, run.phase if run.name in ("running", "done") else "starting")
     if name == "failed":
-        return RunState(name, run.phase, job.error)
+        return RunState(name, run.phase, adapt_for_page(job.error))
     return RunState(name, name)

@@ -8,24 +8,17 @@ import pytest
 
 from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.metrics import EventsWriter
-from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
-from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.fine_tuning.job_folder import JobFolder
 from raylm.utils.locks import lock_file
 from tests.pages.parsing import Page
 from tests.ui.api import open_api
-from tests.ui.folders import write_run
+from tests.ui.folders import write_job, write_run
 
 
 @pytest.fixture
 def job(tmp_path: Path) -> JobFolder:
     """A queued job of the run `mine`."""
-    job = JobFolder(tmp_path / ".raylm-ui/jobs/ftjob-0000000000000000")
-    job.path.mkdir(parents=True)
-    request = JobRequest(model="org/base", training_file="none")
-    record = JobRecord(id=job.path.name, created_at=0, run_name="mine", request=request)
-    (job.path / RECORD_FILE).write_text(record.model_dump_json())
-    job.append("queued")
-    return job
+    return write_job(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -59,6 +52,21 @@ def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Pa
     assert job.find_outcome(2) == ("failed", "mine: contains another run.")
     EventsWriter(run).write("done")
     assert job.find_outcome(None) == ("succeeded", "")
+
+
+def test_a_job_shows_its_log_and_only_the_log_has_command_line_advice(job: JobFolder, tmp_path: Path) -> None:
+    (tmp_path / "mine").mkdir()
+    job.append("running")
+    log = job.locate_log(1)
+    log.write_text("error: a.csv: is <bad>. Fix it, or set data.template.")
+    with open_api(tmp_path) as api:
+        with lock_file(job.lock):
+            running = Page(api.http.get("/views/run?name=mine").text).text
+        assert log.read_text() in running
+        assert "Cancel" not in running
+        failed = Page(api.http.get("/views/run?name=mine").text).text
+        assert "a.csv: is <bad>. Fix it." in failed
+        assert log.read_text() in failed
 
 
 def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: JobFolder, tmp_path: Path) -> None:

@@ -51,6 +51,10 @@ def test_a_batch_size_counts_rows_and_auto_is_left_to_the_run(
     assert tuple(map(settings.get, keys)) == expected
 
 
+def test_the_lora_rank_is_passed_on(api: Api) -> None:
+    assert check(api, make_chats(2), lora_rank=4).settings["lora.rank"] == 4
+
+
 def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
     method = {"type": "dpo", "dpo": {"hyperparameters": {"beta": 0.3, "learning_rate_multiplier": 3}}}
     settings = check(api, make_pairs(4), method=method).settings
@@ -83,6 +87,7 @@ def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
         ({"method": {"type": "supervised", "dpo": {}}}, "type=supervised excludes dpo"),
         ({"method": {"type": "dpo"}}, "rows.jsonl: line 1: "),
         ({"learning_rate": 0.1, "hyperparameters": {"learning_rate_multiplier": 2}}, "learning_rate excludes"),
+        ({"recipe": "full", "lora_rank": 8}, "recipe=full excludes lora_rank"),
         ({"num_workers": 1000}, "num_workers: Input should be less than"),
     ],
 )

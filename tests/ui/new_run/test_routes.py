@@ -10,7 +10,9 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.ui.fine_tuning.jobs import find_job
+from tests.pages.parsing import NASTY, Page
 from tests.ui.api import Api, make_chats, make_pairs, occupy_machine, open_api
+from tests.ui.folders import write_job
 
 TICKETS = "ticket_id,customer_message,agent_reply\n" + "".join(
     f"{number},Where is <b>order</b> {number}?,It has left our warehouse.\n" for number in range(10)
@@ -55,7 +57,7 @@ def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: li
 
 @pytest.mark.parametrize(
     ("table", "advice"),
-    [("text,label\nI lost my key.,Repair\n", "give roles"), ("prompt,response\na\n", "upload the file again")],
+    [("text,label\nI lost my key.,Repair\n", "Choose a role"), ("prompt,response\na\n", "Fix the row.")],
 )
 def test_advice_names_only_what_a_request_can_set(api: Api, table: str, advice: str) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv")}
@@ -63,6 +65,24 @@ def test_advice_names_only_what_a_request_can_set(api: Api, table: str, advice: 
     assert "a.csv: row 2" in error
     assert advice in error
     assert not re.search("on_bad_row|`format:", error)
+
+
+def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
+    request = {"model": "m", "training_file": "f", "hyperparameters": {"batch_size": 0}}
+    assert api.http.post("/views/new/preview", json=request).json()["error"]["message"].startswith("Batch size: ")
+
+
+def test_a_clone_keeps_api_values_and_says_what_is_gone(api: Api) -> None:
+    method = {"type": "dpo", "dpo": {"hyperparameters": {"beta": 0.3, "learning_rate_multiplier": 3}}}
+    job = write_job(api.folder, validation_file="gone", method=method, system=NASTY, columns={"prompt": NASTY})
+    job.yaml.write_text("optimizer: {learning_rate: 6.0e-05}")
+    page = Page(api.http.get(f"/views/new?clone={job.path.name}").text)
+    values = {control["name"]: control["value"] for control in page.find("input") if control.get("value")}
+    assert values == {"learning_rate": "6e-05", "beta": "0.3", "num_workers": "1"}
+    assert [option["value"] for option in page.find("option") if "selected" in option] == ["org/base", "lora", "dpo"]
+    for text in (NASTY, "training file was deleted", "validation file was deleted", "no longer available"):
+        assert text in page.text
+    assert not page.find("img")
 
 
 def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api: Api, tmp_path: Path) -> None:

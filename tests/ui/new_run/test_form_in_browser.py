@@ -1,0 +1,53 @@
+"""Cloning a run in Chromium. The server doesn't offer the run's model, so nothing is loaded or planned."""
+
+from pathlib import Path
+
+import pytest
+
+import raylm
+from tests.ports import free_port
+from tests.ui.api import open_api
+from tests.ui.browser import open_page
+from tests.ui.folders import write_job
+
+pytestmark = pytest.mark.slow
+
+TABLE = "title,body,reply\nLate,Where is it?,On its way.\n"
+
+
+def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> None:
+    with open_api(tmp_path) as api:
+        file_id = api.upload(TABLE, "train.csv")
+    request = {
+        "model": "org/base",
+        "training_file": file_id,
+        "columns": {"prompt": ["reply", "title"], "response": "body"},
+        "method": {"type": "dpo", "dpo": {"hyperparameters": {"n_epochs": 2, "batch_size": 4, "beta": 0.3}}},
+        "recipe": "qlora",
+        "lora_rank": 8,
+        "system": "\nBe <b>brief</b>.",
+        "suffix": "mine",
+        "eval_ratio": 0.2,
+        "learning_rate": 1e-5,
+        "max_seq_len": 1024,
+        "max_steps": 5,
+        "num_workers": 2,
+        "seed": 0,
+    }
+    write_job(tmp_path, **request).append("paused")
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "valid.csv").write_text(TABLE)
+    with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="mine").click()
+        with page.expect_request("**/preview") as sent:
+            page.get_by_role("link", name="Clone run").click()
+        assert sent.value.post_data_json == request
+        page.get_by_label("Method").select_option("full")
+        page.get_by_label("Role of title").select_option("system")
+        with page.expect_request(lambda sent: "validation_file" in (sent.post_data or "")) as sent:
+            page.get_by_label("Upload a validation set").set_input_files(tmp_path / "valid.csv")
+        changed = sent.value.post_data_json
+    assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
+    assert changed["columns"] == {"system": "title", "response": "body", "prompt": "reply"}
+    assert changed["training_file"] == file_id != changed["validation_file"]
