@@ -38,6 +38,7 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
     (tmp_path / "mine").mkdir()
     (tmp_path / "valid.csv").write_text(TABLE)
     with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())  # slow to load, and there are no charts
         page.goto(ui.login_url)
         page.get_by_role("link", name="mine").click()
         with page.expect_request("**/preview") as sent:
@@ -49,5 +50,5 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
             page.get_by_label("Upload a validation set").set_input_files(tmp_path / "valid.csv")
         changed = sent.value.post_data_json
     assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
-    assert changed["columns"] == {"system": "title", "response": "body", "prompt": "reply"}
+    assert changed["columns"] == {"system": ["title"], "response": ["body"], "prompt": "reply"}
     assert changed["training_file"] == file_id != changed["validation_file"]
