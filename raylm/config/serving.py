@@ -247,6 +247,9 @@ class ServeConfig(ServeArgs):
     """Maximum time in seconds until the server responds."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
     """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
+    drop_settings: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
+    """For `raylm deploy`: the running server's settings that may return to their defaults, such as `speculation` or
+    `engine.seed`."""
 
     @field_validator("app_name")
     @classmethod

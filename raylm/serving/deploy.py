@@ -35,7 +35,7 @@ from raylm.serving.status import (
     submit_application,
     wait_for_application,
 )
-from raylm.serving.upgrade import check_upgrade, list_explicit_settings
+from raylm.serving.upgrade import check_upgrade
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
@@ -94,13 +94,13 @@ def plan_deployment(config: ServeConfig) -> ServePlan:
 def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> ServePlan:
     """Plans the next version.
 
-    Raises ServingError if it cannot replace what runs, if it would drop something that runs and that is not among the
-    explicit settings (upgrade.py), or if it conflicts with another application (sharing.py).
+    Raises ServingError if it cannot replace what runs, if it would drop something without being asked to
+    (upgrade.py), or if it conflicts with another application (sharing.py).
     """
     plan = plan_server(config)
     for previous in running:
         _check_same_route_prefix(plan, previous)
-        check_upgrade(previous, plan, list_explicit_settings(config))
+        check_upgrade(previous, plan)
         _check_same_topology(plan, previous)
     check_other_applications(plan)
     if running and not make_surge_options():

@@ -63,6 +63,8 @@ class PlannedModel(BaseConfig):
 
     args: ModelArgs
     """Arguments of its replicas. Paths are absolute, `name` and `max_lora_rank` are set."""
+    requested: ModelArgs
+    """`args` without the values derived from the adapters. Upgrades compare these."""
     deployment: str
     """Name of its Serve deployment."""
     num_gpus: float
@@ -251,6 +253,7 @@ def _plan_model(
     args = entry.model_copy(update=adapters.settings)
     return PlannedModel(
         args=args,
+        requested=entry,
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
         adapters=adapters.accepted,

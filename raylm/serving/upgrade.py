@@ -1,127 +1,108 @@
-"""Finds what an upgrade would remove from a running server: keys, limits, adapters and names.
+"""Finds what an upgrade would remove from a running server: settings, API keys and model names.
 
-A deployment describes the whole server and inherits nothing, so a forgotten setting would open the server. Inheriting
-was rejected: the same command would then give different servers.
+A deployment describes the whole server and inherits nothing, so a forgotten setting would silently return to its
+default. Every setting is compared unless it's listed here, so new ones are protected too. Inheriting was rejected: the
+same command would then give different servers.
 """
 
 import json
+import re
 import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from raylm.config.serving import LimitsConfig, ServeConfig
-from raylm.errors import ServingError
+import yaml
+
+from raylm.config.base import BaseConfig
+from raylm.config.load import load_config
+from raylm.config.serving import ModelArgs, ServeArgs
+from raylm.errors import ConfigError, ServingError
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
 from raylm.serving.status import OWN_APPLICATION_REMEDY
 from raylm.utils.urls import hide_secrets
 
-_SettingValue = str | float | list[str] | None
+_MODEL_SETTINGS = ModelArgs.model_fields.keys() - {"name", "aliases"}
+"""Names are compared across all models, because they may move from one to another."""
+_SERVER_SETTINGS = ServeArgs.model_fields.keys() - {*ModelArgs.model_fields, "models", "api_key_file", "gateway"}
+"""Keys are compared by their digests. An upgrade can't change the gateway, or the address that ServeConfig adds."""
 
 
 @dataclass(frozen=True, slots=True)
-class _DroppedFeature:
+class _UpgradeLoss:
     """Something that the running server has and the new version lacks.
 
-    subject: its description for the user.
-    keep: what the user has to do to keep it.
-    drop: what the user has to do to drop it on purpose.
-    argument: the override that keeps it, if a command line can.
+    description: what it is and how to keep it.
+    keep: the override that keeps it, if a command line can.
+    setting: its key in `drop_settings`, if it's a setting.
     """
 
-    subject: str
-    keep: str
-    drop: str
-    argument: str | None = None
+    description: str
+    keep: str = ""
+    setting: str = ""
 
 
-def list_explicit_settings(config: ServeConfig) -> set[str]:
-    """Returns the settings that the user has written, whatever their values are.
-
-    Limits have the key `limits.NAME`. Settings of an entry of `models` have the key `models.INDEX.NAME`.
-    """
-    keys = {*config.model_fields_set, *(f"limits.{name}" for name in config.limits.model_fields_set)}
-    keys -= {key for key in ("adapter", "adapters") if getattr(config, key)}  # an entry can replace one by the other
-    for index, entry in enumerate(config.models):
-        keys |= {f"models.{index}.{name}" for name in entry.model_fields_set}
-    return keys
-
-
-def check_upgrade(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> None:
-    """Raises a ServingError that lists everything that the upgrade would drop, unless the user has asked for it.
-
-    explicit: see `list_explicit_settings`.
-    """
-    dropped = [*_find_dropped_keys(running, plan, explicit), *_find_dropped_limits(running, plan, explicit)]
+def check_upgrade(running: ServePlan, plan: ServePlan) -> None:
+    """Raises a ServingError that lists everything the upgrade would drop, unless the user has asked for that."""
+    config = plan.config
+    lost_keys = list(_compare_keys(running, plan))
+    losses = [*lost_keys, *_compare_settings(running.config, config, _SERVER_SETTINGS, config.drop_settings)]
     for model in running.models:
-        dropped += _find_dropped_in_model(model, running, plan, explicit)
-    if not dropped:
+        losses += _compare_model(model, running, plan)
+    if not losses:
         return
-    lines = [
-        f"  {feature.subject}. To keep: {feature.keep}. To drop: {feature.drop}." for feature in dict.fromkeys(dropped)
-    ]
-    arguments = [feature.argument for feature in dropped if feature.argument]
-    if any(_list_dropped_names(model, plan) for model in running.models):
+    lines = [f"has changed nothing, because the application {running.config.app_name!r} would lose:"]
+    lines += [f"  {loss.description}" for loss in losses]
+    keep = [loss.keep for loss in losses]
+    drop = ["api_key_file=none"] if lost_keys else []
+    if settings := dict.fromkeys(loss.setting for loss in losses if loss.setting):
+        drop.append(_format_override("drop_settings", [*config.drop_settings, *settings]))
+    if names := [name for model in running.models for name in _list_lost_names(model, plan)]:
+        drop.append(_format_override("drop_names", [*config.drop_names, *names]))
         lines.append(OWN_APPLICATION_REMEDY)
-    if len(arguments) == len(dropped):
-        lines.append(f"To keep all of them, add: {' '.join(dict.fromkeys(arguments))}")
-    heading = f"has changed nothing, because the application {running.config.app_name!r} would lose:"
-    problem = "\n".join([heading, *lines])
-    raise ServingError("raylm deploy", problem)
+    gateway = ["gateway=always"] if running.has_gateway and not plan.has_gateway else []
+    if all(keep):
+        lines.append(f"To keep all of them, add: {' '.join(dict.fromkeys(keep + gateway))}")
+    lines.append(f"To drop all of them, add: {' '.join(drop + gateway)}")
+    raise ServingError("raylm deploy", "\n".join(lines))
 
 
-def _find_dropped_keys(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> Iterator[_DroppedFeature]:
+def _compare_keys(running: ServePlan, plan: ServePlan) -> Iterator[_UpgradeLoss]:
     """Compares the API keys.
 
     A key in the environment may be there by accident. So it replaces another key from the environment only with
     `api_key_file=null`, and it never replaces the keys of a file.
     """
-    file = running.config.api_key_file
-    if not running.admission.keys or running.admission.keys == plan.admission.keys:
+    if not running.admission.keys or running.admission.keys == plan.admission.keys or plan.config.api_key_file:
         return
-    if plan.config.api_key_file and ("api_key_file" in explicit or plan.config.api_key_file == file):
-        return
-    if file:
-        yield _describe_dropped_setting("its API keys", "api_key_file", file)
-    elif not plan.admission.keys or "api_key_file" not in explicit:
-        drop = f"api_key_file=none, or api_key_file=null for a new key in {KEY_VARIABLE}"
-        yield _DroppedFeature("its API key", f"set {KEY_VARIABLE} or api_key_file to the same key", drop)
+    if file := running.config.api_key_file:
+        yield _describe_loss("its API keys", "api_key_file", file)
+    elif not plan.admission.keys or "api_key_file" not in plan.config.model_fields_set:
+        yield _UpgradeLoss(
+            f"its API key. To keep: set {KEY_VARIABLE} or api_key_file to the same key. "
+            f"To replace it with a new key in {KEY_VARIABLE}: api_key_file=null"
+        )
 
 
-def _find_dropped_limits(running: ServePlan, plan: ServePlan, explicit: Collection[str]) -> Iterator[_DroppedFeature]:
-    defaults = LimitsConfig().model_dump()
-    planned = plan.admission.limits.model_dump()
-    for name, value in running.admission.limits.model_dump(exclude_defaults=True).items():
-        key = f"limits.{name}"
-        has_no_queue = name == "max_queue" and planned["max_concurrent"] is None and "limits.max_concurrent" in explicit
-        if planned[name] == defaults[name] and key not in explicit and not has_no_queue:
-            yield _describe_dropped_setting("a limit", key, value, default=defaults[name])
-
-
-def _find_dropped_in_model(
-    old: PlannedModel, running: ServePlan, plan: ServePlan, explicit: Collection[str]
-) -> Iterator[_DroppedFeature]:
+def _compare_model(old: PlannedModel, running: ServePlan, plan: ServePlan) -> Iterator[_UpgradeLoss]:
     """Compares a running model with each model that gets one of its names."""
     is_single = len(running.models) == len(plan.models) == 1
-    dropped_names = _list_dropped_names(old, plan)
-    # One list for all models, because a second `drop_names` on a command line would replace the first.
-    all_dropped_names = [name for model in running.models for name in _list_dropped_names(model, plan)]
-    drop = _format_override("drop_names", [*plan.config.drop_names, *all_dropped_names])
-    has_successor = False
-    for index, new in enumerate(plan.models):
-        keys = {key.removeprefix(f"models.{index}.") for key in explicit}
-        entry = "" if len(plan.models) == 1 else str(new.args.name)
-        if is_single or not set(old.names).isdisjoint(new.names):
-            has_successor = True
-            yield from _find_dropped_names(old, dropped_names, drop, entry)
-            yield from _find_dropped_adapters(old, new, keys, entry)
-    if dropped_names and not has_successor:
-        settings = json.dumps(hide_secrets(old.args.model_dump(mode="json", exclude_defaults=True)))
-        keep = f"deploy a YAML file whose `models` has {settings}"
-        yield _DroppedFeature(f"the model {old.args.name}", keep, drop)
+    successors = [new for new in plan.models if is_single or not set(old.names).isdisjoint(new.names)]
+    lost_names = _list_lost_names(old, plan)
+    name = old.names[0]
+    if lost_names and not successors:
+        settings = json.dumps(hide_secrets(old.requested.model_dump(mode="json", exclude_defaults=True)))
+        yield _UpgradeLoss(f"the model {name}. To keep: deploy a YAML file whose `models` has {settings}")
+    for new in successors:
+        entry = new.names[0] if plan.config.models else ""
+        if name in lost_names:
+            yield _describe_loss(f"the model name {name}", "name", name, entry)
+        if aliases := [alias for alias in old.args.aliases if alias in lost_names]:
+            yield _describe_loss(f"the aliases {', '.join(aliases)}", "aliases", [*aliases, *new.args.aliases], entry)
+        yield from _compare_settings(old.requested, new.requested, _MODEL_SETTINGS, plan.config.drop_settings, entry)
 
 
-def _list_dropped_names(old: PlannedModel, plan: ServePlan) -> list[str]:
+def _list_lost_names(old: PlannedModel, plan: ServePlan) -> list[str]:
     """Returns the names of a running model that neither the plan nor its `drop_names` has.
 
     A new `name` is not enough to drop the old one: its author may not know that the application has other clients.
@@ -130,40 +111,53 @@ def _list_dropped_names(old: PlannedModel, plan: ServePlan) -> list[str]:
     return [name for name in old.names if name not in remaining]
 
 
-def _find_dropped_names(
-    old: PlannedModel, dropped_names: list[str], drop: str, entry: str
-) -> Iterator[_DroppedFeature]:
-    """Compares the name and the aliases. drop: the override that drops them."""
-    name = old.names[0]
-    if name in dropped_names:
-        yield _describe_dropped_setting(f"the model name {name}", "name", name, entry, drop=drop)
-    if aliases := [alias for alias in old.args.aliases if alias in dropped_names]:
-        subject = f"the aliases {', '.join(aliases)}"
-        yield _describe_dropped_setting(subject, "aliases", old.args.aliases, entry, drop=drop)
+def _compare_settings(
+    old: ModelArgs, new: ModelArgs, fields: Collection[str], dropped: Collection[str], entry: str = ""
+) -> Iterator[_UpgradeLoss]:
+    """Yields a loss for each omitted setting that isn't in `dropped`. entry: see `_describe_loss`."""
+    kept = new
+    for key, value in _find_omitted(old, new, fields):
+        if key in dropped or key.partition(".")[0] in dropped:
+            continue
+        try:
+            kept = load_config(type(new), kept, {key: value})
+        except ConfigError:
+            yield _UpgradeLoss(f"{key}, which conflicts with the new settings of {entry or 'the server'}", setting=key)
+        else:
+            yield _describe_loss(key, key, value, entry, setting=key)
 
 
-def _find_dropped_adapters(
-    old: PlannedModel, new: PlannedModel, explicit: Collection[str], entry: str
-) -> Iterator[_DroppedFeature]:
-    has_same_names = set(old.adapters) <= set(new.adapters)
-    if old.args.adapter and not new.args.adapter and "adapter" not in explicit and not has_same_names:
-        yield _describe_dropped_setting("its adapter", "adapter", old.args.adapter, entry)
-    if old.args.adapters and not new.args.adapters and "adapters" not in explicit:
-        yield _describe_dropped_setting("its adapters", "adapters", old.args.adapters, entry)
+def _find_omitted(old: BaseConfig, new: BaseConfig, fields: Collection[str]) -> Iterator[tuple[str, object]]:
+    """Yields the dotted key and value of each setting that `old` changes from its default and `new` doesn't mention."""
+    for name, value in old.model_dump(mode="json", include=set(fields), exclude_defaults=True).items():
+        successor = getattr(new, name)
+        if isinstance(successor, BaseConfig):
+            for key, inner in _find_omitted(getattr(old, name), successor, value):
+                yield f"{name}.{key}", inner
+        elif isinstance(successor, dict):
+            omitted = [key for key in value if key not in successor]
+            if any("." in key for key in omitted):  # an override would split a key such as ray.io/market-type
+                yield name, value | successor
+            else:
+                yield from ((f"{name}.{key}", value[key]) for key in omitted)
+        elif name not in new.model_fields_set:
+            yield name, value
 
 
-def _describe_dropped_setting(
-    subject: str, key: str, value: _SettingValue, entry: str = "", *, default: _SettingValue = None, drop: str = ""
-) -> _DroppedFeature:
-    """entry: name of the model if there are several, whose settings only a YAML file can change."""
-    keep = _format_override(key, value)
-    drop = drop or _format_override(key, "none" if default is None else default)
+def _describe_loss(subject: str, key: str, value: object, entry: str = "", *, setting: str = "") -> _UpgradeLoss:
+    """entry: the model's name if it's an entry of `models`, whose settings only a YAML file can change."""
+    shown = hide_secrets(value)
+    note = "" if shown == value else " (with the URI's original query and password)"
     if entry:
-        return _DroppedFeature(f"{subject}, in the entry {entry} of models", keep, drop)
-    return _DroppedFeature(subject, keep, drop, argument=keep)
+        for part in reversed(key.split(".")):
+            shown = {part: shown}
+        keep = f"add {json.dumps(shown)} to the entry {entry} of models"
+    else:
+        keep = _format_override(key, shown)
+    return _UpgradeLoss(f"{subject}. To keep: {keep}{note}", "" if entry or note else keep, setting)
 
 
-def _format_override(key: str, value: _SettingValue) -> str:
-    """Returns a setting as it is typed in a shell."""
-    text = hide_secrets(value) if isinstance(value, str) else json.dumps(value)
-    return shlex.quote(f"{key}={text}")
+def _format_override(key: str, value: object) -> str:
+    """Returns a setting as it's typed in a shell. Text is quoted if YAML could read it as something else."""
+    is_plain = isinstance(value, str) and re.fullmatch(r"[A-Za-z/][\w./:-]*", value) and yaml.safe_load(value) == value
+    return shlex.quote(f"{key}={value if is_plain else json.dumps(value, ensure_ascii=False)}")

@@ -1,6 +1,7 @@
 """`raylm deploy` asks the application that runs, also if another program has started it."""
 
 import json
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -75,10 +76,10 @@ def test_an_application_started_by_serve_keeps_its_key(url: str, served_model_di
         ),
         "DEPLOYING",
     )
-    with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other"):
+    with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other") as refusal:
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
     assert list_deployments()[0].models == [["m"], ["other"]]
-    plan_deployment(load_serve_config(model, ["name=m", "gateway=always", "api_key_file=none", "drop_names=other"]))
+    plan_deployment(load_serve_config(model, ["name=m", *shlex.split(str(refusal.value).rpartition("add: ")[2])]))
 
 
 @pytest.mark.slow
@@ -173,7 +174,7 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
             plan(load_serve_config(model, words.split()))
         assert "delete" not in str(refusal.value).lower()
     plan_endpoint(load_serve_config(model, ["route_prefix=/a/b"]))
-    upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a"]))
+    upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a", "num_cpus=1"]))
     with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
         delete_deployment()
     assert main(["deploy", "--delete", "app_name="]) == 2

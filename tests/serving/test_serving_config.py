@@ -120,13 +120,15 @@ def test_an_engine_argument_is_written_with_underscores() -> None:
         check_engine_keys({"stream-interval": 4}, RESERVED)
 
 
-def test_the_shipped_serve_yaml_is_valid() -> None:
+@pytest.mark.parametrize(
+    "file", sorted((Path(__file__).parents[2] / "serve").glob("*.yaml")), ids=lambda file: file.name
+)
+def test_the_shipped_serve_files_are_valid(file: Path) -> None:
     from ray.serve.schema import ServeDeploySchema
 
-    text = (Path(__file__).parents[2] / "serve" / "chat.yaml").read_text()
-    [application] = ServeDeploySchema.model_validate(yaml.safe_load(text)).applications
+    [application] = ServeDeploySchema.model_validate(yaml.safe_load(file.read_text())).applications
     assert application.import_path == "raylm.serving:build_app"
-    assert ServeArgs.model_validate(application.args).model == "HuggingFaceTB/SmolLM2-135M-Instruct"
+    check_engine_keys(load_config(ServeArgs, application.args).engine, RESERVED)
 
 
 def test_speculation_becomes_vllms_own_setting_once() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import ray
+import yaml
 from packaging.version import Version
 
 from raylm.config.serving import ServeConfig, load_serve_config
@@ -14,12 +15,16 @@ from raylm.errors import ServingError
 from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.running_plan import _add_key_from_environment
-from raylm.serving.upgrade import check_upgrade, list_explicit_settings
+from raylm.serving.upgrade import check_upgrade
 from raylm.utils.placement import Node
 from raylm.utils.ray_internals import describe_deployment
 from tests.serving.lora.support import build_adapter
 
-EVERYTHING = "api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_request_mib=1"
+EVERYTHING = (
+    "api_key_file=key adapters=root aliases=[c] limits.max_concurrent=2 limits.max_queue=3 limits.max_request_mib=1 "
+    "speculation.method=ngram num_replicas=[1,2] max_model_len=64 engine.seed=1 access_log=false "
+    "'label_selector={ray.io/market-type: spot}'"
+)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -44,52 +49,83 @@ def config_of(command: str | dict[str, Any]) -> ServeConfig:
 
 
 def plan_of(command: str | dict[str, Any]) -> ServePlan:
-    return plan_server(config_of(command), [Node({"CPU": 8})])
+    return plan_server(config_of(command), [Node({"CPU": 8}, {"ray.io/market-type": "spot"})])
 
 
 def upgrade(running: ServePlan, command: str | dict[str, Any]) -> None:
-    check_upgrade(running, plan_of(command), list_explicit_settings(config_of(command)))
+    check_upgrade(running, plan_of(command))
+
+
+def refuse(running: ServePlan, command: str) -> str:
+    with pytest.raises(ServingError) as refusal:
+        upgrade(running, command)
+    return str(refusal.value)
+
+
+def read_advice(message: str, verb: str) -> str:
+    return message.partition(f"To {verb} all of them, add: ")[2].partition("\n")[0]
 
 
 @pytest.mark.parametrize(
-    ("running", "command", "lost", "drop"),
+    ("running", "command", "lost"),
     [
-        ("a api_key_file=key", "b name=a", "its API keys", "api_key_file=none"),
-        ("a api_key_file=key", "b name=a api_key_file=null", "its API keys", "api_key_file=none"),
-        ("a", "b", "the model name a", """'drop_names=["a"]'"""),
-        ("a", "b name=tools", "the model name a", """'drop_names=["a"]'"""),
-        ("a aliases=[c,d]", "a aliases=[d]", "the aliases c", """'drop_names=["c"]'"""),
-        ("a aliases=[c]", "b drop_names=c", "the model name a", """'drop_names=["c", "a"]'"""),
-        ("a adapters=root", "a adapter=root/polite", "its adapters", "adapters=none"),
-        ("a adapter=root/polite", "a", "its adapter", "adapter=none"),
-        ("a limits.tokens_per_minute=9", "a limits.max_concurrent=1", "a limit", "limits.tokens_per_minute=none"),
-        ("a limits.max_request_mib=1", "a", "a limit", "limits.max_request_mib=16.0"),
+        ("a api_key_file=key", "b name=a", "its API keys"),
+        ("a api_key_file=key", "b name=a api_key_file=null", "its API keys"),
+        ("a", "b", "the model name a"),
+        ("a", "b name=tools", "the model name a"),
+        ("a aliases=[c,d]", "a aliases=[d]", "the aliases c"),
+        ("a aliases=[c]", "b drop_names=c", "the model name a"),
+        ("a adapters=root", "a adapter=root/polite", "adapters, which conflicts"),
+        ("a adapter=root/polite", "a", "adapter"),
+        ("a limits.tokens_per_minute=9", "a limits.max_concurrent=1", "limits.tokens_per_minute"),
+        ("a limits.tokens_per_minute=9 num_replicas=2", "a num_replicas=2", "limits.tokens_per_minute"),
+        ("a speculation.method=ngram", "a", "speculation"),
         (
-            {"models": [{"model": "a"}, {"model": "b", "adapters": "root"}]},
-            "b name=a",
-            "the model b",
-            """'drop_names=["b"]'""",
+            "a speculation.method=ngram speculation.off_above=null",
+            "a speculation.method=ngram",
+            "speculation.off_above",
         ),
+        ("a speculation.method=draft_model speculation.model=b", "a speculation.method=ngram", "speculation.model, "),
+        ("a engine.seed=1 engine.max_num_seqs=4", "a engine.seed=2", "engine.max_num_seqs"),
+        ("a engine.seed=1 log_prompts=true gateway=always", "a drop_settings=engine", "log_prompts"),
+        ({"models": [{"model": "a"}, {"model": "b", "adapters": "root"}]}, "b name=a", "the model b"),
     ],
 )
-def test_a_loss_stops_the_upgrade_unless_it_is_dropped(running: Any, command: str, lost: str, drop: str) -> None:
+def test_a_loss_stops_the_upgrade_and_the_advice_works(running: Any, command: str, lost: str) -> None:
     plan = plan_of(running)
-    with pytest.raises(ServingError, match=f"would lose:\n  {lost}") as refusal:
-        upgrade(plan, command)
-    assert f"To drop: {drop}." in str(refusal.value)
-    upgrade(plan, f"{command} {drop}")
+    message = refuse(plan, command)
+    assert f"would lose:\n  {lost}" in message
+    assert message.count("\n  ") == 1
+    for advice in filter(None, (read_advice(message, "keep"), read_advice(message, "drop"))):
+        upgrade(plan, f"{command} {advice}")
+        assert plan_of(f"{command} {advice}").has_gateway == plan.has_gateway
 
 
-def test_the_message_names_every_loss_and_the_settings_that_keep_them() -> None:
+def test_keeping_everything_gives_the_same_server() -> None:
     running = plan_of(f"a {EVERYTHING}")
-    with pytest.raises(ServingError) as refusal:
-        upgrade(running, "b")
-    assert str(refusal.value).count("To drop") == 6
-    assert "s3cret" not in str(refusal.value)
-    command = f"b {str(refusal.value).rpartition('add: ')[2]}"
-    upgrade(running, command)
-    assert plan_of(command).models == running.models  # both runs have the same export
-    upgrade(running, "b drop_names=[a,c] api_key_file=none adapters=none limits=none")
+    message = refuse(running, "b")
+    assert "s3cret" not in message
+    kept = plan_of(f"b {read_advice(message, 'keep')}")
+    check_upgrade(running, kept)
+    assert (kept.models, kept.admission) == (running.models, running.admission)  # both runs have the same export
+    upgrade(running, f"b {read_advice(message, 'drop')}")
+
+
+def test_an_explicit_value_replaces_the_running_one() -> None:
+    running = plan_of("a adapters=root limits.max_concurrent=2 num_replicas=2 speculation.method=ngram")
+    upgrade(running, "a adapters=none limits=none num_replicas=1 speculation=null")
+
+
+@pytest.mark.parametrize(
+    ("file", "overrides", "num_gpus"),
+    [("production", ["api_key_file=key"], 2), ("speculative", ["speculation.model=b"], 1)],
+)
+def test_the_shipped_files_build_an_application(file: str, overrides: list[str], num_gpus: int) -> None:
+    [application] = yaml.safe_load((Path(__file__).parents[2] / f"serve/{file}.yaml").read_text())["applications"]
+    config = load_serve_config(application["args"], ["model=a", "max_model_len=64", *overrides])
+    plan = plan_server(config, [Node({"CPU": 8, "GPU": 8})])
+    assert plan.models[0].num_gpus == num_gpus
+    build_application(plan)
 
 
 def test_a_key_in_the_environment_replaces_no_key_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,7 +195,7 @@ def test_each_model_behind_a_gateway_keeps_its_own_adapters() -> None:
     with_adapters = {"model": "b", "adapters": "root"}
     running = plan_of({"models": [{"model": "a"}, with_adapters]})
     upgrade(running, {"models": [with_adapters, {"model": "b", "name": "a"}]})
-    with pytest.raises(ServingError, match="its adapters, in the entry b of models"):
+    with pytest.raises(ServingError, match=r"add {.adapters.: .* to the entry b of models"):
         upgrade(running, {"models": [{"model": "a", "adapters": None}, {"model": "b"}]})
     upgrade(running, {"models": [{"model": "a"}, {"model": "b", "adapters": "none"}]})
 

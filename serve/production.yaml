@@ -1,0 +1,21 @@
+# yaml-language-server: $schema=../raylm/schemas/ray-serve.json
+# Usage: set `model` and `api_key_file`, then run serve deploy serve/production.yaml on a cluster with GPUs.
+proxy_location: EveryNode
+http_options:
+  host: 0.0.0.0 # plain HTTP, so put a load balancer with TLS in front of it
+  port: 8000
+applications:
+  - name: raylm
+    route_prefix: /
+    import_path: raylm.serving:build_app
+    args:
+      model: s3://my-bucket/runs/sft/export # each node downloads it with its own credentials
+      name: assistant # clients keep using this name when the model changes
+      api_key_file: /etc/raylm/api.key # the same path on all nodes
+      max_model_len: 8192
+      num_replicas: [1, 4] # autoscaling: minimum and maximum
+      target_ongoing_requests: 32 # per replica
+      engine:
+        tensor_parallel_size: 2 # GPUs per replica, on one node
+      limits:
+        request_timeout_s: 300
