@@ -32,10 +32,17 @@ async function call(path, {json, ...options} = {}) {
   throw new RequestError(body.error?.message ?? `The server responded with status ${response.status}.`, response.status)
 }
 
+// Returns a response as a fragment. Nothing else parses HTML, and the server sends only its templates as text/html.
+async function fetchFragment(path, options) {
+  const response = await call(path, options)
+  if (!response.headers.get("content-type")?.startsWith("text/html")) throw new Error("There is no such page.")
+  return create("template", {innerHTML: await response.text()}).content
+}
+
 // Replaces the content of an element by HTML that the server has rendered, or by the message of the error.
 async function showFragment(element, path, options) {
   try {
-    element.innerHTML = await (await call(path, options)).text()
+    element.replaceChildren(await fetchFragment(path, options))
   } catch (error) {
     if (error.name !== "AbortError") showError(element, error)
   }

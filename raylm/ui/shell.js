@@ -18,8 +18,7 @@ function setToken(token) {
 
 // Returns the HTML of the current address as a fragment. Live elements remember their HTML as it was sent.
 async function fetchView(signal) {
-  const response = await call(`views/${location.hash.slice(2)}`, {signal})
-  const {content} = create("template", {innerHTML: await response.text()})
+  const content = await fetchFragment(`views/${location.hash.slice(2)}`, {signal})
   for (const element of content.querySelectorAll("[data-live]")) element.sentHtml = element.outerHTML
   return content
 }

@@ -59,3 +59,10 @@ def test_the_policy_allows_the_scripts_of_the_page_and_no_other_host(is_served: 
 )
 def test_numbers_are_readable(value: float, text: str) -> None:
     assert format_cell(value) == text
+
+
+def test_scripts_parse_html_in_one_place() -> None:
+    """That's `fetchFragment`, which accepts only text/html."""
+    parsers = r"innerHTML|outerHTML\s*[+=:]|insertAdjacentHTML|HTMLUnsafe|DOMParser|ContextualFragment|srcdoc"
+    scripts = (Path(__file__).parents[2] / "raylm").rglob("*.js")
+    assert [file.name for file in scripts for _ in re.findall(parsers, file.read_text())] == ["common.js"]

@@ -1,6 +1,7 @@
 """The charts in Chromium: updates, zoom, smoothing, comparison, and report.html without a server."""
 
 from pathlib import Path
+from urllib.parse import quote
 
 import numpy as np
 import pytest
@@ -71,6 +72,10 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
         expect(page.locator(".hovertext")).to_contain_text(f"{MARKUP}: train/loss")
         assert page.locator("img, .chart a").count() == 0
         assert page.evaluate("document.documentElement.scrollWidth") == 400
+        # A link can name any route below /views, and this one repeats the run's name in JSON.
+        page.evaluate("hash => location.hash = hash", f"#/curves?run={quote('<button data-post=x>')}/../first")
+        expect(page.locator("#view")).to_have_text("There is no such page.")
+        assert page.locator("[data-post]").count() == 0
 
 
 def test_a_report_draws_its_charts_without_any_request(tmp_path: Path) -> None:
