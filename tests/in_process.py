@@ -27,4 +27,4 @@ def train(
 
 def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> replay_module.Replay:
     """See `raylm.replay`."""
-    return replay_module.replay(run_dir, step, overrides, owns_process=True)
+    return replay_module.replay(run_dir, step, overrides, trust_remote_code=True, owns_process=True)

@@ -51,6 +51,10 @@ def add(commands: Commands) -> None:
     replay.add_argument("run_dir", metavar="RUN", help="run directory")
     replay.add_argument("--step", type=int, required=True, help="the step to repeat")
     add_overrides(replay)
+    for command in (export, explain, replay):
+        command.add_argument(
+            "--trust-remote-code", action="store_true", help="allow the Python code that the run names"
+        )
     runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
     runs.add_argument("folder", nargs="?", default="runs", help="folder or URI with runs (default: runs)")
     runs.add_argument(
@@ -71,8 +75,10 @@ def _parse_step(text: str) -> int | str:
 def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
-    if not publishes or options.step or options.dtype:
-        result = dataclasses.asdict(raylm.export(options.model, options.step, dtype=options.dtype))
+    if not publishes or options.step or options.dtype or options.trust_remote_code:
+        result = dataclasses.asdict(
+            raylm.export(options.model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
+        )
     if options.gguf:
         file, *settings = options.gguf
         result["gguf"] = dataclasses.asdict(
@@ -127,7 +133,13 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
 
 
 def _explain(options: Namespace) -> None:
-    rows = raylm.explain(options.run_dir, step=options.step, row=options.row, count=options.rows)
+    rows = raylm.explain(
+        options.run_dir,
+        step=options.step,
+        row=options.row,
+        count=options.rows,
+        trust_remote_code=options.trust_remote_code,
+    )
     if options.json:
         lines = [{key: value for key, value in dataclasses.asdict(row).items() if key != "spans"} for row in rows]
         print(json.dumps(lines, ensure_ascii=False))
@@ -153,7 +165,13 @@ def _replay(options: Namespace) -> int:
     with set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
 
-        result = replay(options.run_dir, options.step, options.overrides, owns_process=True)
+        result = replay(
+            options.run_dir,
+            options.step,
+            options.overrides,
+            trust_remote_code=options.trust_remote_code,
+            owns_process=True,
+        )
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
     else:

@@ -25,6 +25,8 @@ from raylm.utils.urls import check_not_mangled, hide_secrets, to_local_path
 
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
+STORED = "stored"
+"""The validation context of settings that are read from a run."""
 
 
 class PlainScalar(str):
@@ -43,7 +45,9 @@ class PlainScalar(str):
     __repr__ = str.__str__  # for messages
 
 
-def _expand_variables(path: str) -> str:
+def _expand_variables(path: str, info: ValidationInfo) -> str:
+    if info.context == STORED and os.path.expandvars(path) != path:
+        raise ValueError("a run's stored settings can't use environment variables. Write the full path")
     path = os.path.expandvars(path)
     if os.path.expanduser(path).startswith("~"):
         raise ValueError(f"there is no user {path.partition('/')[0]}")

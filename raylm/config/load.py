@@ -12,7 +12,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raylm.config.base import BaseConfig, PlainScalar, accepts, collect_types, convert_path, map_values
+from raylm.config.base import STORED, BaseConfig, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import SERVER_ONLY, find_counterpart, refuse_other_tool
 from raylm.errors import ConfigError
@@ -24,12 +24,18 @@ Overrides = Sequence[str] | Mapping[str, Any]
 
 
 def load_config(
-    config_class: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
+    config_class: type[ConfigT],
+    source: str | Path | Mapping[str, Any] | ConfigT,
+    overrides: Overrides = (),
+    *,
+    is_stored: bool = False,
 ) -> ConfigT:
     """Reads a YAML file or a mapping, applies overrides, and validates the result.
 
     overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
     changes only the keys that are named; all other values, including mappings, are replaced.
+    is_stored: the source is a run's file, whose paths are already expanded. Environment variables are then refused,
+    because someone else's run could use them to send a secret to a URL.
     A training run's DeepSpeed file is read too (config/deepspeed.py).
     Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
     """
@@ -51,7 +57,7 @@ def load_config(
     if has_deepspeed:
         _merge(tree, derive_deepspeed_settings(tree), config_class)
     try:
-        return config_class.model_validate(tree)
+        return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
         raise ConfigError(where, _describe(error.errors(), config_class, tree)) from None
 

@@ -460,6 +460,7 @@ def _convert_gguf(file: Path, target: Path) -> None:
         model = AutoModelForCausalLM.from_pretrained(
             str(file.parent),
             gguf_file=file.name,
+            trust_remote_code=False,
             dtype=dtype,
             quantization_config=GgufConfig(dequantize=True),
         )

@@ -43,6 +43,7 @@ from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore, RolloutGroup, TrainerState, score_outcome
 from raylm.rollouts.scores import Score, Status, UnscoredLimit, describe_rewards
+from raylm.runs.untrusted import read_rollout_table
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 
@@ -164,7 +165,7 @@ class RolloutCollector:
         replay = self._rollout_config.replay
         folder = Path(replay) / "rollouts" if replay else self._folder
         path = folder / _format_file_name(number)
-        return feather.read_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
+        return read_rollout_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
 
     def collect(self, number: int, weights: PolicyWeights) -> pa.Table:
         """Generates, scores and records a generation batch, or the steps that its record lacks. Several threads can

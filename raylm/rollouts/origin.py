@@ -15,6 +15,7 @@ from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.changes import MAY_CHANGE
 from raylm.runs.run_dir import RunDir
+from raylm.runs.untrusted import read_rollout_table
 from raylm.utils.files import write_atomically
 from raylm.utils.formatting import format_count
 
@@ -105,11 +106,11 @@ def _remove_stale_steps(file: Path, folder: Path, first_step: int, *, has_new_co
     import pyarrow.compute as pc
     from pyarrow import feather
 
-    steps = feather.read_table(file, columns=["step"])["step"].to_numpy()
+    steps = read_rollout_table(file, columns=["step"])["step"].to_numpy()
     stale = steps[steps >= first_step]
     if not len(stale):
         return 0
-    table = feather.read_table(file)
+    table = read_rollout_table(file)
     if not has_new_code:
         weights_steps = table["weights_steps"].combine_chunks()
         is_later = pc.greater(pc.list_flatten(weights_steps), first_step)

@@ -87,7 +87,7 @@ class Attempt:
 
     def load_config(self) -> TrainConfig:
         """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""
-        return load_config(TrainConfig, self.settings)
+        return load_config(TrainConfig, self.settings, is_stored=True)
 
     def takes_same_steps(self, other: "Attempt") -> bool:
         """Returns whether it makes no difference, except for rounding, which of the two takes a step."""

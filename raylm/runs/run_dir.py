@@ -151,7 +151,7 @@ class RunDir:
 
     def read_data_config(self) -> DataConfig:
         """Returns the run's `data` section, with the rows that it held out as `eval`. Raises ConfigError."""
-        data_config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE)).data
+        data_config = self.find_copies(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True)).data
         held_out = self.store / HELD_OUT_FILE
         if data_config.eval or not held_out.is_file():
             return data_config

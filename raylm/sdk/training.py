@@ -175,13 +175,16 @@ def sweep(
 
 
 @shows_log
-def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None) -> ExportResult:
+def export(
+    run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None, trust_remote_code: bool = False
+) -> ExportResult:
     """Exports the model of a checkpoint. It replaces the model that the run has exported before.
 
     Args:
         run_dir: The run's folder or URI. The run may still be training.
         step: A number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run.
         dtype: Replaces `export.dtype` of the run.
+        trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
     Returns:
         The step and the folders that were written.
@@ -203,11 +206,16 @@ def export(run_dir: str | Path, step: int | str | None = None, *, dtype: str | N
         find_checkpoint(run.checkpoints, "last" if step is None else step)
         from raylm.training.export import export_run
 
-        return export_run(run, step, dtype)
+        return export_run(run, step, dtype, trust_remote_code=trust_remote_code)
 
 
 def explain(
-    run_dir: str | Path, *, step: int | None = None, row: str | None = None, count: int = 10
+    run_dir: str | Path,
+    *,
+    step: int | None = None,
+    row: str | None = None,
+    count: int = 10,
+    trust_remote_code: bool = False,
 ) -> list[ExplainedRow]:
     """Shows the rows that a run has trained on, with their losses (docs/troubleshooting.md).
 
@@ -218,6 +226,7 @@ def explain(
         step: Selects the rows of this step.
         row: Selects the steps in which this row was trained, such as `data.jsonl:57`.
         count: Maximum number of rows. It does not limit the steps of `row`.
+        trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
     Returns:
         Each selected row in each of its selected steps.
@@ -231,11 +240,11 @@ def explain(
     """
     from raylm.runs.reports.explain import explain_run
 
-    return explain_run(run_dir, step=step, row=row, count=count)
+    return explain_run(run_dir, step=step, row=row, count=count, trust_remote_code=trust_remote_code)
 
 
 @shows_log
-def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
+def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
     """Repeats a step of a run from the nearest checkpoint before it, and compares it with the metrics of the run.
 
     Writes nothing into the run directory.
@@ -244,6 +253,7 @@ def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
         run_dir: The run's folder or URI.
         step: The step to repeat, from 1.
         overrides: Settings to change, such as `cluster.num_workers=1`.
+        trust_remote_code: Allows the code that the run names, such as its model's classes, callbacks and rewards.
 
     Returns:
         The metrics of both steps, and what has changed since the run.
@@ -256,7 +266,7 @@ def replay(run_dir: str | Path, step: int, overrides: Overrides = ()) -> Replay:
     """
     from raylm.training.replay import replay as replay_step
 
-    return replay_step(run_dir, step, overrides)
+    return replay_step(run_dir, step, overrides, trust_remote_code=trust_remote_code)
 
 
 @shows_log

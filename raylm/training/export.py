@@ -55,6 +55,7 @@ from raylm.runs.progress import watch_export
 from raylm.runs.reports.model_card import write_model_card
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
+from raylm.runs.untrusted import replace_model_trust
 from raylm.training.callbacks.ema import read_trained_weight, restore_averages
 from raylm.training.fingerprint import fingerprint_export_inputs
 from raylm.utils.display import ReadableResult
@@ -110,9 +111,11 @@ class ExportResult(ReadableResult):
     """Fraction of the training's change that the written files keep, from 0 to 1. None if it cannot be measured."""
 
 
-def export_run(run: RunDir, step: int | str | None = None, dtype: str | None = None) -> ExportResult:
+def export_run(
+    run: RunDir, step: int | str | None = None, dtype: str | None = None, *, trust_remote_code: bool = False
+) -> ExportResult:
     """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
-    config, checkpoint = read_export_source(run, step)
+    config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if dtype is not None:
         config = config.model_copy(
             update={"export": load_config(ExportConfig, {**dict(config.export), "dtype": dtype})}
@@ -121,16 +124,16 @@ def export_run(run: RunDir, step: int | str | None = None, dtype: str | None = N
         return export_checkpoint(config, run, checkpoint)
 
 
-def read_export_source(run: RunDir, step: int | str | None) -> tuple[TrainConfig, AnyPath]:
+def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code: bool) -> tuple[TrainConfig, AnyPath]:
     """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
 
-    Raises RaylmError if there is no such checkpoint.
+    Raises RaylmError if there is no such checkpoint, or if the model needs code that the caller doesn't trust.
     """
     check_run_format(run.store)
-    config = load_config(TrainConfig, run.path / CONFIG_FILE)
+    config = load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
-    return config, checkpoint
+    return replace_model_trust(config, run, "export", trust_remote_code=trust_remote_code), checkpoint
 
 
 def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:

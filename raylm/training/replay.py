@@ -27,6 +27,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import Stage, list_stages
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import open_existing_run
+from raylm.runs.untrusted import check_names_no_code
 from raylm.training.job import ReplaySpan
 from raylm.training.run import run_training
 from raylm.utils.display import ReadableResult
@@ -70,16 +71,23 @@ class Replay(ReadableResult):
         return self.difference <= TOLERANCE
 
 
-def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, owns_process: bool = False) -> Replay:
+def replay(
+    run_dir: str | Path,
+    step: int,
+    overrides: Overrides = (),
+    *,
+    trust_remote_code: bool = False,
+    owns_process: bool = False,
+) -> Replay:
     """Repeats a step from the nearest checkpoint. Implements `raylm.replay`.
 
     owns_process: see `run_training`.
     """
     with open_existing_run(run_dir) as run:
-        return _replay_run(run, step, overrides, owns_process)
+        return _replay_run(run, step, overrides, trust_remote_code, owns_process)
 
 
-def _replay_run(run: RunDir, step: int, overrides: Overrides, owns_process: bool) -> Replay:
+def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code: bool, owns_process: bool) -> Replay:
     if not (run.path / CONFIG_FILE).is_file():
         raise RunDirError(str(run.store), "contains no run.", "Give a run directory, such as runs/train.")
     check_run_format(run.store)
@@ -94,6 +102,8 @@ def _replay_run(run: RunDir, step: int, overrides: Overrides, owns_process: bool
     with tempfile.TemporaryDirectory(prefix="raylm-replay-") as folder:
         for stage in stages:
             original = _redirect_output(run.find_copies(stage.attempt.load_config()), run, Path(folder) / "run", resume)
+            if not trust_remote_code:
+                check_names_no_code(original, run)
             if stage is stages[-1]:
                 span = ReplaySpan(step, saves=False)
             else:

@@ -192,7 +192,8 @@ class TrialRecorder(JsonLoggerCallback):
         run_dir = self.configs.trial_dir(number)
         if number not in self._uploaders and (run_dir / PAUSE_FILE).is_file():
             metrics = self.configs.build(number, self.trials[number].settings).metrics  # the file has no secrets
-            config = load_config(TrainConfig, run_dir / CONFIG_FILE).model_copy(update={"metrics": metrics})
+            config = load_config(TrainConfig, run_dir / CONFIG_FILE, is_stored=True)
+            config = config.model_copy(update={"metrics": metrics})
             self._uploaders[number] = start_uploaders(config, run_dir)
 
     def _end(self, trial: TuneTrial, stored: Trial) -> None:

@@ -149,16 +149,17 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     except CheckpointError as error:
         logger.warning("%s", error)
         return result
-    has_model = configs.config.export_best and not result.interrupted and _export_best(run_dir)
+    is_trusted = configs.merge(trial.settings).model.trust_remote_code
+    has_model = configs.config.export_best and not result.interrupted and _export_best(run_dir, is_trusted)
     return replace(result, checkpoint=str(checkpoint), export_dir=str(link.export) if has_model else None)
 
 
-def _export_best(run_dir: Path) -> bool:
+def _export_best(run_dir: Path, trust_remote_code: bool) -> bool:
     """Exports a trial's best checkpoint. Returns whether it has written a model."""
     from raylm.training.export import read_export_source  # imports PyTorch
 
     try:
-        config, checkpoint = read_export_source(RunDir(run_dir), "best")
+        config, checkpoint = read_export_source(RunDir(run_dir), "best", trust_remote_code=trust_remote_code)
         with watch_export(run_dir):
             return run_export(config, RunDir(run_dir), checkpoint).export_dir is not None
     except Exception as error:  # the sweep's other results are still valid

@@ -141,7 +141,7 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
         _write_hyperparameters(writer, config, architecture)
         tensors |= _write_rope(writer, config, architecture, folder)
         vocab_size = tensors["token_embd.weight"].shape[0]
-        tokenizer = AutoTokenizer.from_pretrained(folder)
+        tokenizer = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
         write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=_read_end_token_ids(folder))
         for name, (shape, storage, _) in tensors.items():
             block, size = gguf.GGML_QUANT_SIZES[storage]
@@ -278,7 +278,7 @@ def _list_tensors(
 
     names = _get_tensor_name_map(config, architecture)
     with torch.device("meta"):
-        model = AutoModelForCausalLM.from_config(config)
+        model = AutoModelForCausalLM.from_config(config, trust_remote_code=False)
     expected = [key for key, _ in model.named_parameters()]  # without a tied output layer
     if _has_own_output_layer(folder):
         expected.append(_OUTPUT_KEY)

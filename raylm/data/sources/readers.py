@@ -27,6 +27,7 @@ from raylm.utils.filesystem import as_os_error, describe_io_error, format_path, 
 if TYPE_CHECKING:
     import pyarrow as pa
 
+PICKLES_PROBLEM = "has a column of pickled Python objects, and loading them can run code."
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 """With a buffer, Arrow reads one page at a time instead of a complete row group."""
@@ -286,11 +287,14 @@ def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 
                 yield from read_record_batches([batch.slice(start, 1)], next(indices))
 
 
+def has_pickles(schema: "pa.Schema") -> bool:
+    """Returns whether a column has Ray Data's type for Python objects, at any depth. Arrow would unpickle them."""
+    return b"ray.data.arrow_pickled_object" in schema.serialize().to_pybytes()
+
+
 def _reject_pickles(schema: "pa.Schema") -> None:
-    """Raises RowProblem for Ray Data's column type for Python objects, at any depth. Arrow would unpickle them."""
-    if b"ray.data.arrow_pickled_object" in schema.serialize().to_pybytes():
-        problem = "has a column of pickled Python objects, and loading them can run code."
-        raise RowProblem(problem, "Write the file without that column, or store its values as JSON text.")
+    if has_pickles(schema):
+        raise RowProblem(PICKLES_PROBLEM, "Write the file without that column, or store its values as JSON text.")
 
 
 def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:

@@ -38,6 +38,7 @@ from raylm.runs.row_log import (
 )
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 from raylm.runs.storage import open_existing_run
+from raylm.runs.untrusted import read_rollout_table, replace_model_trust
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -73,14 +74,19 @@ class ExplainedRow:
 
 
 def explain_run(
-    location: str | Path, *, step: int | None = None, row: str | None = None, count: int = 10
+    location: str | Path,
+    *,
+    step: int | None = None,
+    row: str | None = None,
+    count: int = 10,
+    trust_remote_code: bool = False,
 ) -> list[ExplainedRow]:
     """Explains a step, a row or the whole run. See `raylm.explain`."""
     with open_existing_run(location) as run:
-        return _explain(run, step, row, count)
+        return _explain(run, step, row, count, trust_remote_code)
 
 
-def _explain(run: RunDir, step: int | None, row: str | None, count: int) -> list[ExplainedRow]:
+def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_remote_code: bool) -> list[ExplainedRow]:
     run_dir = run.store
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
@@ -101,6 +107,7 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int) -> list
         folder = RunDir(Path(config.rollout.replay or run.path)).rollouts
         explained = _explain_rollouts(_read_rollouts(folder, records), step, row, count)
     else:
+        config = replace_model_trust(config, run, "explain", trust_remote_code=trust_remote_code)
         explained = _explain_rows(run, config, records, step, row, count)
     if not explained and row is None:
         raise RunDirError(str(run_dir), "has no record of these rows.")
@@ -240,10 +247,8 @@ def _explain_rollouts(
 
 def _iterate_rollout_rows(folder: Path) -> Iterator[dict[str, Any]]:
     """Yields the first row of each recorded rollout. Its key `number` is the position of the row in its step."""
-    from pyarrow import feather
-
     for file in sorted(folder.glob("batch-*.feather")):
-        table = feather.read_table(file, columns=["step", "group", "sample", "location", "prompt", "text", "reward"])
+        table = read_rollout_table(file, columns=["step", "group", "sample", "location", "prompt", "text", "reward"])
         numbers = Counter[int]()
         seen = set[tuple[int, int]]()
         for line in table.to_pylist():

@@ -152,7 +152,7 @@ def _rank_setting(key: str) -> tuple[int, str]:
 def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
     """Adds the defaults of the sections that a run uses but has not set, which config.yaml leaves out."""
     try:
-        config = load_config(TrainConfig, settings)
+        config = load_config(TrainConfig, settings, is_stored=True)
     except ConfigError:  # it was edited, or has settings of a newer version of raylm
         return settings
     sections = {

@@ -28,6 +28,7 @@ from raylm.runs.reports.explain import extract_prompt_text
 from raylm.runs.reports.overview import LAST_PHASES, read_overview
 from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, MARKER, SUMMARY_FILE, RunDir, check_run_format
+from raylm.runs.untrusted import read_rollout_table
 from raylm.utils.formatting import format_duration
 
 _MAX_EVALUATIONS = 50
@@ -125,7 +126,7 @@ def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
 def _load_settings(run_dir: Path) -> TrainConfig | None:
     """Returns None if config.yaml was edited, or has settings of a newer version of raylm."""
     with suppress(ConfigError):
-        return load_config(TrainConfig, run_dir / CONFIG_FILE)
+        return load_config(TrainConfig, run_dir / CONFIG_FILE, is_stored=True)
     return None
 
 
@@ -181,13 +182,11 @@ def _read_completions(run: RunDir) -> list[_Sample]:
 
 def _read_rollouts(run: RunDir) -> list[_Sample]:
     """Returns the best and the worst rollout for the first four prompts of the last and the first generation batch."""
-    from pyarrow import feather
-
     files = sorted(run.rollouts.glob("batch-*.feather"))
     samples = []
     for file in dict.fromkeys([*files[-1:], *files[:1]]):
         groups: dict[int, list[dict[str, Any]]] = {}
-        for row in feather.read_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():
+        for row in read_rollout_table(file, columns=["step", "group", "prompt", "text", "reward"]).to_pylist():
             groups.setdefault(row["group"], []).append(row)
         for group in list(groups.values())[:4]:
             scored = [row for row in group if not math.isnan(row["reward"])] or group

@@ -11,6 +11,7 @@ from raylm.data.sources.resolve import list_files
 from raylm.data.tokenization.prompts import PromptReader
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
 from raylm.errors import DataError, ModelError
+from raylm.runs.untrusted import read_rollout_table
 from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count
 
@@ -58,11 +59,9 @@ def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[
 def read_rollout_rows(folder: Path) -> list[list[int]]:
     """Returns prompts with their completions from the last generation batches of online RL, with about
     CALIBRATION_TOKENS tokens. Empty if the folder has no rollouts."""
-    from pyarrow import feather
-
     rows: list[list[int]] = []
     for file in sorted(folder.glob("batch-*.feather"), reverse=True):
-        table = feather.read_table(file, columns=["prompt_ids", "completion_ids"])
+        table = read_rollout_table(file, columns=["prompt_ids", "completion_ids"])
         rows += [row["prompt_ids"] + row["completion_ids"] for row in table.to_pylist()]
         if _count_tokens(rows) >= CALIBRATION_TOKENS:
             break

@@ -1,0 +1,72 @@
+"""Reads the parts of a run that could execute code, because a run may come from someone else.
+
+A run's stored `trust_remote_code` records what its author allowed. Only the person running a command can allow it now.
+"""
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raylm.config.base import flatten
+from raylm.config.train import TrainConfig
+from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
+from raylm.errors import RunDirError
+from raylm.models.folder import fetch_model_files, read_json, resolve_model_folder
+from raylm.runs.changes import matches
+from raylm.runs.run_dir import RunDir
+from raylm.utils.imports import is_object_name
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_CODE_SETTINGS = (
+    "*trust_remote_code",
+    "training.callbacks",
+    "objective.function",
+    "evaluation.tasks",
+    "rollout.environment|agent|engine",
+    "rollout.rewards.*.path",
+)
+_CLASS_FILES = ("config.json", "tokenizer_config.json", "processor_config.json", "preprocessor_config.json")
+"""Files in which a model can name its own classes."""
+_IN_PYTHON = "(in Python, pass trust_remote_code=True)"
+
+
+def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust_remote_code: bool) -> TrainConfig:
+    """Returns a run's stored settings, in which the model's code is allowed only if the caller allows it too.
+
+    Raises RunDirError if the run used that code and the caller doesn't allow it. transformers could otherwise fall back
+    to built-in classes that behave differently. command: the raylm command to suggest.
+    """
+    model = config.model
+    if trust_remote_code or not model.trust_remote_code:
+        return config
+    location = resolve_model_folder(model.path, model.revision, needs_weights=False)
+    folder = fetch_model_files(_CLASS_FILES, location, model.revision)
+    if any(read_json(Path(folder, name)).get("auto_map") for name in _CLASS_FILES):
+        words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])
+        remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
+        raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)
+    return config.model_copy(update={"model": model.model_copy(update={"trust_remote_code": False})})
+
+
+def check_names_no_code(config: TrainConfig, run: RunDir) -> None:
+    """Raises RunDirError if a run's stored settings allow or name code that training would run."""
+    keys = [
+        key
+        for key, value in flatten(config.model_dump(mode="json")).items()
+        if value and matches(key, _CODE_SETTINGS) and not is_object_name(str(value))
+    ]
+    if keys:
+        remedy = f"If you trust the run, add --trust-remote-code {_IN_PYTHON}."
+        raise RunDirError(str(run.store), f"has settings that can run code: {', '.join(keys)}.", remedy)
+
+
+def read_rollout_table(file: Path, columns: list[str] | None = None) -> "pa.Table":
+    """Reads a file in a run's `rollouts` folder. Raises RunDirError if reading its values would unpickle them."""
+    from pyarrow import feather
+
+    table = feather.read_table(file, columns=columns)
+    if has_pickles(table.schema):
+        raise RunDirError(str(file), PICKLES_PROBLEM, "raylm didn't write this file. Remove it.")
+    return table
