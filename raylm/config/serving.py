@@ -17,6 +17,9 @@ from raylm.config.speculative import SpeculationConfig
 from raylm.utils.placement import Placement, PlacementStrategy
 
 DEFAULT_APP_NAME = "raylm"
+_HOST_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
+AUTHORITY = re.compile(rf"(?P<name>{_HOST_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
+"""A host name or an IP address, with an optional port, as in the header `Host`."""
 _APP_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 _ROUTE_PREFIX = re.compile(r"/|(/\w[\w.-]*)+", re.ASCII)
 """Stricter than Serve, which copies the prefix into the configuration of HAProxy that all applications share."""
@@ -174,6 +177,16 @@ class ModelArgs(ActorPlacementConfig):
         return self.num_replicas[1] if isinstance(self.num_replicas, tuple) else self.num_replicas
 
 
+def _normalize_host(host: str) -> str:
+    bracketed = f"[{host}]" if host.count(":") > 1 and not host.startswith("[") else host
+    if not re.fullmatch(_HOST_NAME, bracketed, AUTHORITY.flags):
+        raise ValueError(f"{host!r} is not a host. Write a name or an IP address, without scheme, port and wildcards")
+    return host.lower().strip("[]")
+
+
+HostNames = Annotated[tuple[Annotated[str, AfterValidator(_normalize_host)], ...], BeforeValidator(wrap_in_list)]
+
+
 class ServeArgs(ModelArgs):
     """The Serve application: arguments of `serve run serve.chat:app KEY=VALUE`, and `args` in a Serve YAML file.
 
@@ -189,6 +202,9 @@ class ServeArgs(ModelArgs):
     """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
     YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
     `none`: no key, also in an upgrade of a server that had one."""
+    allowed_hosts: HostNames = ()
+    """Extra names that a server without an API key accepts in the `Host` header on loopback, such as a reverse proxy's
+    name. `localhost`, IP addresses and this machine's name always work."""
     limits: LimitsConfig = LimitsConfig()
     """Queue, rates, sizes and timeouts of requests. `none`: the defaults, also in an upgrade."""
     access_log: bool = True

@@ -11,24 +11,13 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from raylm.config.base import BaseConfig, Location
 from raylm.config.data import wrap_in_list
 from raylm.config.load import Overrides, load_config
-from raylm.config.serving import AbsolutePath
-
-_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
-AUTHORITY = re.compile(rf"(?P<name>{_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
-"""A host name or an IP address, with an optional port, as in the header `Host`."""
+from raylm.config.serving import AUTHORITY, AbsolutePath, HostNames
 
 
 def _check_server(url: str) -> str:
     if not re.fullmatch(rf"https?://{AUTHORITY.pattern}(/[^\s?#]*)?", url, AUTHORITY.flags):
         raise ValueError("is not the URL of a server. Write it as http://127.0.0.1:8000, without a password or query")
     return url
-
-
-def _normalize_host(host: str) -> str:
-    bracketed = f"[{host}]" if host.count(":") > 1 and not host.startswith("[") else host
-    if not re.fullmatch(_NAME, bracketed, AUTHORITY.flags):
-        raise ValueError(f"{host!r} is not a host. Write a name or an IP address, without scheme, port and wildcards")
-    return host.lower().strip("[]")
 
 
 def _normalize_origin(origin: str) -> str:
@@ -63,9 +52,7 @@ class UiConfig(BaseConfig):
     token_file: AbsolutePath | None = None
     """File with the token, which then stays the same after a restart. If it does not exist, it is created with a random
     token. Default: a new token at each start."""
-    allowed_hosts: Annotated[
-        tuple[Annotated[str, AfterValidator(_normalize_host)], ...], BeforeValidator(wrap_in_list)
-    ] = ()
+    allowed_hosts: HostNames = ()
     """Further names or IP addresses under which clients may reach the page (header `Host`), with any port. Always
     allowed: loopback addresses and `host`; with host=0.0.0.0, all IP addresses and the name of this machine."""
     allowed_origins: Annotated[

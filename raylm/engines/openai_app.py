@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from raylm.engines.vllm_types import AsyncLLM, LoRARequest, OpenAIServingModels
 
-_ELASTIC_SCALING_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep")
+_UNSAFE_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep", "/invocations")
 
 
 class HttpServer(Protocol):
@@ -70,10 +70,11 @@ async def build_openai_app(engine: "AsyncLLM", server_args: Namespace) -> "FastA
     return app
 
 
-def remove_elastic_scaling_routes(app: "FastAPI") -> None:
-    """Removes the routes that change the engine's processes. Ray Serve manages these, not the clients."""
+def remove_unsafe_routes(app: "FastAPI") -> None:
+    """Removes the routes that change the engine's processes, which Ray Serve manages, and SageMaker's alias for the
+    other routes, which parses its body itself and so would skip the request limits."""
     routes = app.router.routes
-    routes[:] = [route for route in routes if getattr(route, "path", "") not in _ELASTIC_SCALING_ROUTES]
+    routes[:] = [route for route in routes if getattr(route, "path", "") not in _UNSAFE_ROUTES]
 
 
 def set_http_server(app: "FastAPI", server: HttpServer) -> None:

@@ -28,10 +28,11 @@ from raylm.engines.openai_app import (
     get_serving_models,
     open_engine,
     parse_server_args,
-    remove_elastic_scaling_routes,
+    remove_unsafe_routes,
     set_http_server,
 )
 from raylm.engines.precision import find_probe
+from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
@@ -114,14 +115,17 @@ class Replica:
     async def __serve_build_asgi_app__(self) -> FastAPI:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
         app = await build_openai_app(self._engine, self._server_args)
-        remove_elastic_scaling_routes(app)
+        remove_unsafe_routes(app)
         await check_base_models(self._engine_check, self._args, self._adapters)
         models = get_serving_models(app)
         load_adapter = await serve_adapters(
             models, self._engine, self._args, self._exit_stack, self._engine_check, self._adapters
         )
         add_request_validation(
-            app, supports_auto_tool_choice=self._supports_auto_tool_choice, load_adapter=load_adapter
+            app,
+            supports_auto_tool_choice=self._supports_auto_tool_choice,
+            tokenizer_arguments=list_tokenizer_arguments(app),
+            load_adapter=load_adapter,
         )
         refuse_failed_structured_outputs(self._engine)
         refuse_tokens_without_embedding(self._engine)

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 SERVER_ROUTES = frozenset(
     {
         *("v1", "v2", "health", "ping", "load", "version", "metrics", "docs", "redoc", "openapi.json"),
-        *("tokenize", "detokenize", "tokenizer_info", "invocations", "inference", "generative_scoring", "cohere"),
+        *("tokenize", "detokenize", "tokenizer_info", "inference", "generative_scoring", "cohere"),
         *("pooling", "classify", "score", "rerank", "kv_event_sources", "fault_tolerance", "static"),
     }
 )

@@ -187,6 +187,7 @@ REQUESTS: dict[str, Request] = {
         tools=[STRICT_TOOL], tool_choice={"type": "function", "function": {"name": "pick"}}, max_tokens=60, stream=True
     ),
     "streamed call, required": chat(tools=[STRICT_TOOL], tool_choice="required", max_tokens=60, stream=True),
+    "template variable": chat(chat_template_kwargs={"enable_thinking": False}),
     # Usage in streams.
     "stream without stream_options": chat(stream=True),
     "stream with empty stream_options": chat(stream=True, stream_options={}),
@@ -283,8 +284,12 @@ ODD_REQUESTS: dict[str, Request] = {
     "template of the request that does not parse": chat(400, chat_template="{% if %}"),
 }
 
-# Bare vLLM 0.32 responds to these with 500, or its process runs out of memory.
+# Bare vLLM 0.32 responds to these with 500, or lets them choose how much memory it uses.
 REFUSED_BY_US: dict[str, Request] = {
+    "padding through template kwargs": chat(
+        400, chat_template_kwargs={"tokenize": True, "padding": "max_length", "max_length": 100}
+    ),
+    "too many completions, n as text": completion(400, prompt=["a"] * 17, n="128", temperature=1, max_tokens=1),
     "grammar without an end": completion(400, structured_outputs={"grammar": "root ::= root"}),
     "schema without an end": chat(400, structured_outputs={"json": {"$ref": "#"}}),
     "regex that is accepted and does not compile": completion(400, structured_outputs={"regex": r"\p{L}+"}),

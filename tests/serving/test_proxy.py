@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import httpx
 import pytest
 
 from raylm.config.load import load_config
@@ -116,7 +117,8 @@ def test_a_disconnect_before_a_complete_response_ends_the_request(
     before = len(list(begun.iterdir()))
     connections = [socket.create_connection(("127.0.0.1", port)) for _ in ids]
     for connection, request_id in zip(connections, sorted(ids), strict=True):
-        head = f"POST {path} HTTP/1.1\r\nHost: t\r\nX-Request-Id: {request_id}\r\nContent-Length: {len(body)}\r\n\r\n"
+        head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nX-Request-Id: {request_id}\r\n"
+        head += f"Content-Length: {len(body)}\r\n\r\n"
         if apart:
             connection.sendall(head.encode())
             time.sleep(0.02)
@@ -134,3 +136,10 @@ def test_a_disconnect_before_a_complete_response_ends_the_request(
     for line in ended():
         assert (line["status"], line["outcome"]) == (499, "disconnect")
         assert (line["prompt_tokens"], line["completion_tokens"]) == (3, 1)
+
+
+@pytest.mark.parametrize("path", ["/", "/direct/"])
+def test_a_server_without_a_key_refuses_a_rebound_name(port: int, path: str) -> None:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60) as client:
+        assert client.get(path, headers={"host": "evil.example", "x-forwarded-host": "localhost"}).status_code == 403
+        assert client.get(path).status_code == 200

@@ -1,4 +1,4 @@
-"""Admission control: API keys, rate limits, body size, request queue, timeout and access log.
+"""Admission control: API keys or the `Host` check, rate limits, body size, request queue, timeout and access log.
 
 One ASGI middleware that knows neither vLLM nor Ray: replicas wrap vLLM's app in it, and the gateway wraps itself. Its
 limits apply to the requests of this one object.
@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any
+
+from starlette.datastructures import Headers
 
 from raylm.config.serving import LimitsConfig, ServeArgs
 from raylm.pages.render import render, render_document
@@ -33,6 +35,7 @@ from raylm.serving.middleware.asgi import (
     send_json,
     send_slash_redirect,
 )
+from raylm.serving.middleware.hosts import arrived_on_loopback, describe_host_problem
 from raylm.serving.middleware.queue import RequestQueue
 from raylm.serving.middleware.rate_limit import RateLimiter
 
@@ -52,6 +55,7 @@ class AdmissionSettings:
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     access_log: bool = True
     log_prompts: bool = False
+    allowed_hosts: tuple[str, ...] = ()
 
     def with_fallback_key(self, key: ApiKey) -> "AdmissionSettings":
         """Returns the settings, with this key if they have no keys."""
@@ -60,7 +64,8 @@ class AdmissionSettings:
 
 def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
     """Returns the settings of a server. Reads the keys, so it must run on the driver. Raises ServingError."""
-    return AdmissionSettings(read_api_keys(args.api_key_file), args.limits, args.access_log, args.log_prompts)
+    keys = read_api_keys(args.api_key_file)
+    return AdmissionSettings(keys, args.limits, args.access_log, args.log_prompts, args.allowed_hosts)
 
 
 class AdmissionMiddleware:
@@ -148,6 +153,9 @@ class AdmissionMiddleware:
         if context.is_health_check or is_preflight(scope):  # have no key, so their body is not buffered
             await self._app(scope, receive, send)
             return
+        if problem := self._describe_host_problem(scope):
+            await send_json(send, 403, make_error_body(problem, "Forbidden", 403))
+            return
         if context.log["path"] == "/" and scope["method"] == "GET":  # the page asks its user for the key
             await send_body(send, 200, b"text/html; charset=utf-8", _render_chat_page())
             return
@@ -175,6 +183,12 @@ class AdmissionMiddleware:
                 await self._app(scope, replay_body, send)
             finally:
                 self._queue.release()
+
+    def _describe_host_problem(self, scope: Scope) -> str | None:
+        """Returns why the request's `Host` is refused, or None. A key already keeps other websites out."""
+        if self._settings.keys or not arrived_on_loopback(scope):
+            return None
+        return describe_host_problem(Headers(scope=scope), self._settings.allowed_hosts, any_interface=True)
 
     def _authenticate(self, context: "RequestContext") -> bool:
         """Assigns the request to its key. Returns False if a key is needed and the request has no valid one."""
@@ -252,7 +266,8 @@ class AdmissionMiddleware:
 
     async def _handle_websocket(self, context: "RequestContext", receive: Receive) -> None:
         """Accepts a websocket if it has a key. It counts as one request, and has neither queue nor timeout."""
-        if self._authenticate(context) and context.rate_limiter.admit(self._clock()) is None:
+        is_allowed = self._describe_host_problem(context.scope) is None and self._authenticate(context)
+        if is_allowed and context.rate_limiter.admit(self._clock()) is None:
             context.log |= {"status": 101, "outcome": "complete"}
             await self._app(context.scope, receive, context.send)
             return

@@ -1,4 +1,4 @@
-"""Uploaded datasets. Their content never changes."""
+"""Uploaded datasets. Their content never changes, and only the user who runs the web UI can read it."""
 
 import re
 import shutil
@@ -57,7 +57,8 @@ class UploadStore:
             raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a part of it.")
         path = self.locate(upload)
         try:
-            path.parent.mkdir(parents=True)
+            path.parent.mkdir(mode=0o700, parents=True)
+            path.touch(mode=0o600)
             with path.open("wb") as file:
                 shutil.copyfileobj(content, file)
             write_atomically(self._locate_record(upload.id), upload.model_dump_json())

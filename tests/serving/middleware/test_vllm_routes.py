@@ -54,12 +54,16 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None =
 
 
 def test_no_client_changes_the_engines_processes(served_model_dir: Path) -> None:
-    from raylm.engines.openai_app import remove_elastic_scaling_routes
+    from raylm.engines.openai_app import remove_unsafe_routes
 
     app, _ = vllm_app(served_model_dir, tasks=("generate",))
     before = {route.path for route in app.routes}
-    remove_elastic_scaling_routes(app)
-    assert before - {route.path for route in app.routes} == {"/scale_elastic_ep", "/is_scaling_elastic_ep"}
+    remove_unsafe_routes(app)
+    assert before - {route.path for route in app.routes} == {
+        "/scale_elastic_ep",
+        "/is_scaling_elastic_ep",
+        "/invocations",
+    }
     assert {route.path.split("/")[1] for route in app.routes} - SERVER_ROUTES == set()  # no application may hide one
 
 

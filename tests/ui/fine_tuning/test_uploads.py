@@ -73,3 +73,11 @@ def test_a_name_that_is_not_unicode_leaves_a_file_that_can_be_listed(tmp_path: P
     store = UploadStore(tmp_path)
     store.add("a\ud800.csv", io.BytesIO(b"a,b\n"), max_mib=1)
     assert [upload.filename for upload in store.read_all()] == ["a?.csv"]
+
+
+def test_only_the_owner_can_read_an_upload(tmp_path: Path) -> None:
+    store = UploadStore(tmp_path)
+    path = store.locate(store.add("a.csv", io.BytesIO(b"a\n"), max_mib=1))
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert path.parent.stat().st_mode & 0o777 == 0o700
+    assert path.read_bytes() == b"a\n"

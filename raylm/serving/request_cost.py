@@ -1,0 +1,182 @@
+"""Limits on how much memory and time a small request can claim.
+
+`max_request_mib` bounds the body. These checks bound what multiplies it: batches, tokenizer arguments, schemas and
+compressed images. Numbers are read from vLLM's parsed request, where `"128"` is 128. When a vLLM upgrade adds a route
+or field, tests/serving/middleware/test_request_cost.py fails until someone has reviewed it.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
+from itertools import islice
+
+from pydantic import BaseModel
+
+from raylm.engines.request_parsing import count_pixels
+from raylm.engines.vllm_errors import make_validation_error
+
+MAX_ENTRIES = 2048
+"""Maximum number of prompts in a request, as in OpenAI's API, and of completions for all of them together."""
+_MAX_REPEATED_MIB = 16
+_MAX_PIXELS = 250_000_000  # 1 GB once decoded
+_MAX_ITEMS = 1_000_000
+_LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
+
+_PROMPT_FIELDS = ("prompt", "prompt_embeds", "input", "messages")
+"""Fields with one prompt or a list of them. A list of token ids is one prompt, and so is a list of messages."""
+_BATCH_FIELDS = (
+    *("queries", "documents", "items", "text_1", "text_2", "data_1", "data_2"),
+    *("texts", "images", "inputs", "questions"),
+)
+"""Fields of the other routes (scoring, reranking, Cohere's embeddings), where every entry is a prompt."""
+_SCHEMA_FIELDS = ("response_format", "structured_outputs", "text", "output_config")
+
+
+def check_request_cost(request: BaseModel, tokenizer_arguments: Collection[str]) -> None:
+    """Raises vLLM's validation error if a parsed request of any route exceeds a limit."""
+    # Includes undeclared fields, because the batch route passes them on to each chat request.
+    fields = {name: value for name, value in request if value is not None}
+    _check_batch(fields, _count_prompts(request))
+    _check_template_variables(fields, tokenizer_arguments)
+    _check_schemas(fields)
+
+
+async def check_image_sizes(body: Mapping[str, object]) -> None:
+    """Raises vLLM's validation error if a JSON body's images are too large together. vLLM only limits each image, and
+    a 20 KB PNG file can have 170 million pixels."""
+    images = list(islice(_find_inline_media(body), MAX_ENTRIES + 1))
+    if len(images) > MAX_ENTRIES:
+        raise make_validation_error(f"A request can have at most {MAX_ENTRIES} images. Send fewer.", "image_url")
+    if images and await asyncio.to_thread(lambda: sum(map(count_pixels, images))) > _MAX_PIXELS:
+        message = f"The images have more than {_MAX_PIXELS:,} pixels in total. Send fewer or smaller images."
+        raise make_validation_error(message, "image_url")
+
+
+def get_tool_choice(fields: Mapping[str, object]) -> object:
+    """Returns `auto`, `none`, or another value if a raw or parsed request forces a call."""
+    choice = fields.get("tool_choice") or "auto"
+    if not isinstance(choice, dict | BaseModel):
+        return choice
+    options = next(_walk_objects(choice))
+    return options.get("mode" if options.get("type") == "allowed_tools" else "type")
+
+
+def _count_prompts(request: BaseModel) -> dict[str, int]:
+    """Returns the number of prompts in each field that has prompts."""
+    declared = vars(request)
+    counts = {}
+    for name in _PROMPT_FIELDS:
+        if value := declared.get(name):
+            is_batch = isinstance(value, list) and isinstance(value[0], str | bytes | list)
+            counts[name] = len(value) if is_batch else 1
+    if counts:
+        return counts
+    for name in _BATCH_FIELDS:
+        value = declared.get(name)
+        if isinstance(value, list | dict) and len(value) > 1:  # a single query is repeated for every document
+            counts[name] = len(value)
+    return counts
+
+
+def _check_batch(fields: Mapping[str, object], prompt_counts: Mapping[str, int]) -> None:
+    for name, count in prompt_counts.items():
+        if count > MAX_ENTRIES:
+            message = f"{name} has {count} entries, and at most {MAX_ENTRIES} are allowed. Send several requests."
+            raise make_validation_error(message, name)
+    num_prompts = max(prompt_counts.values(), default=1)
+    n = fields.get("n")
+    num_sequences = num_prompts * max(n, 1) if isinstance(n, int) else num_prompts
+    if num_sequences > MAX_ENTRIES:
+        message = f"{num_prompts} prompts with {n} completions each exceed the limit of {MAX_ENTRIES} completions."
+        raise make_validation_error(f"{message} Lower n, or send several requests.", "n")
+    formats = fields.get("embedding_types")
+    if isinstance(formats, list) and len(set(map(str, formats))) < len(formats):  # each converts the whole batch
+        raise make_validation_error("embedding_types names a type twice. Remove the repetition.", "embedding_types")
+    shared = {name: value for name, value in fields.items() if name not in prompt_counts}
+    _check_repeated_size(shared, num_sequences, "prompts or completions")
+
+
+def _check_template_variables(fields: Mapping[str, object], tokenizer_arguments: Collection[str]) -> None:
+    variables = fields.get("chat_template_kwargs")
+    if not isinstance(variables, dict):
+        return
+    for name in variables:
+        if name in tokenizer_arguments:
+            kind = "an untrusted chat template" if name == "chat_template" else "an argument of the tokenizer"
+            message = f"chat_template_kwargs can only set template variables, and {name} is {kind}. Remove it."
+            raise make_validation_error(message, "chat_template_kwargs")
+    # A template prints variables such as eos_token once per message.
+    num_messages = sum(1 for _ in _walk_objects([fields.get(name) for name in _PROMPT_FIELDS]))
+    _check_repeated_size({"chat_template_kwargs": variables}, num_messages, "messages")
+
+
+def _check_repeated_size(fields: Mapping[str, object], count: int, unit: str) -> None:
+    """Refuses fields that are too large to be copied `count` times, whatever their names."""
+    if count <= 1:
+        return
+    sizes = {name: len(name) + len(str(value)) for name, value in fields.items()}
+    if sum(sizes.values()) * count > _MAX_REPEATED_MIB * 2**20:
+        largest = max(sizes, key=lambda name: sizes[name])
+        message = f"{largest} is repeated for {count} {unit}, which takes more than {_MAX_REPEATED_MIB} MiB."
+        raise make_validation_error(f"{message} Shorten it, or send fewer {unit}.", largest)
+
+
+def _check_schemas(fields: Mapping[str, object]) -> None:
+    """xgrammar's time grows with the square of a repetition in `pattern`, and llguidance allocates memory for
+    `minItems` and `maxItems`. A tool's schema is compiled only if a call is forced or the tool is strict."""
+    compiled = [fields.get(name) for name in _SCHEMA_FIELDS]
+    tools = fields.get("tools")
+    if get_tool_choice(fields) not in ("auto", "none"):
+        compiled.append(tools)
+    elif isinstance(tools, list):
+        compiled += [tool for tool in tools if any(part.get("strict") for part in _walk_objects(tool))]
+    totals = {"minItems": 0, "maxItems": 0}
+    for schema in _walk_objects(compiled, parse_text=True):
+        for key in totals:
+            count = schema.get(key)
+            if isinstance(count, int | float) and count > 0:
+                if count > _MAX_ITEMS - totals[key]:
+                    message = f"{key} can add up to at most {_MAX_ITEMS:,} over all arrays. Lower or remove it."
+                    raise make_validation_error(message, key)
+                totals[key] += int(count)
+        pattern = schema.get("pattern")
+        if isinstance(pattern, str) and _LONG_REPETITION.search(pattern):
+            message = "Repetitions in the pattern of a schema must be below 1000. Use maxLength instead."
+            raise make_validation_error(message, "pattern")
+
+
+def _find_inline_media(body: Mapping[str, object]) -> Iterator[str]:
+    """Yields the base64 content of every `data:` URL and Anthropic image source, wherever it is."""
+    for value in _walk(body):
+        if isinstance(value, str) and value[:5].lower() == "data:":
+            header, _, content = value.partition(",")
+            if header.endswith(";base64"):
+                yield from content.split(",")  # video/jpeg is a list of frames
+        elif isinstance(value, dict) and isinstance(source := value.get("source"), dict) and "data" in source:
+            yield str(source["data"])
+
+
+def _walk_objects(root: object, *, parse_text: bool = False) -> Iterator[dict[str, object]]:
+    return (value for value in _walk(root, parse_text=parse_text) if isinstance(value, dict))
+
+
+def _walk(root: object, *, parse_text: bool = False) -> Iterator[object]:
+    """Yields all nested values, with models as dicts. parse_text: also look inside JSON text, as a schema can be."""
+    pending = [root]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, int):  # token ids are most of a large request
+            continue
+        if parse_text and isinstance(value, str) and value.lstrip().startswith("{"):
+            with suppress(ValueError, RecursionError):
+                value = json.loads(value)
+        if isinstance(value, BaseModel):
+            value = dict(iter(value))  # without iter, dict would call a client's extra field named `keys`
+        elif is_dataclass(value):
+            value = vars(value)
+        if isinstance(value, dict | list):
+            pending += value.values() if isinstance(value, dict) else value
+        yield value

@@ -1,0 +1,246 @@
+"""Small requests that claim a lot of memory, each with a near miss, on vLLM's real routes without an engine.
+
+test_conformance.py sends some of them to a real server.
+"""
+
+import asyncio
+import base64
+import json
+import re
+import sys
+from collections.abc import Callable
+from io import BytesIO
+from pathlib import Path
+
+import httpx
+import pytest
+from fastapi import FastAPI, Response
+from fastapi.routing import APIRoute
+from PIL import Image
+from starlette.testclient import TestClient
+
+from raylm.engines.openai_app import remove_unsafe_routes
+from raylm.engines.request_parsing import list_tokenizer_arguments
+from raylm.serving.request_validation import add_request_validation
+from tests.serving.middleware.test_vllm_routes import MESSAGES, vllm_app
+
+Body = dict[str, object]
+CHAT = "/v1/chat/completions"
+HELLO: Body = {"messages": MESSAGES, "max_tokens": 1}
+PART = {"content": [{"type": "text", "text": "a"}]}
+REACHED_ROUTE = 299
+REVIEWED = Path(__file__).with_name("reviewed_requests.txt")
+
+
+@pytest.fixture(scope="module")
+def app(served_model_dir: Path) -> FastAPI:
+    """The routes of every kind of model. Where a route would need the engine, the status is REACHED_ROUTE."""
+    from vllm import AsyncEngineArgs
+    from vllm.config import VllmConfig
+    from vllm.entrypoints.launchers.render.app_state import init_render_app_state
+    from vllm.entrypoints.pooling.classify.api_router import router as classify
+    from vllm.entrypoints.pooling.embed.api_router import router as embed
+    from vllm.entrypoints.pooling.pooling.api_router import router as pooling
+    from vllm.entrypoints.pooling.scoring.api_router import router as scoring
+
+    def report_missing_engine(_: object, error: Exception) -> Response:
+        assert isinstance(error, NotImplementedError) or "'State' object" in str(error)
+        return Response(status_code=REACHED_ROUTE)
+
+    app, namespace = vllm_app(served_model_dir, tasks=("generate", "transcription", "realtime"))
+    for router in (classify, embed, pooling, scoring):
+        app.include_router(router)
+    config = VllmConfig(model_config=AsyncEngineArgs.from_cli_args(namespace).create_model_config())
+    asyncio.run(init_render_app_state(config, app.state, namespace))
+    app.exception_handlers |= dict.fromkeys((AttributeError, NotImplementedError), report_missing_engine)
+    app.middleware_stack = None
+    remove_unsafe_routes(app)
+    add_request_validation(app, supports_auto_tool_choice=True, tokenizer_arguments=list_tokenizer_arguments(app))
+    return app
+
+
+def post(app: FastAPI, path: str, body: Body) -> httpx.Response:
+    return TestClient(app).post(path, json={"model": "tiny", **body})
+
+
+def assert_refused(response: httpx.Response, message: str) -> None:
+    assert response.status_code == 400
+    assert message in response.json()["error"]["message"]
+
+
+def test_every_route_and_request_field_has_been_reviewed(app: FastAPI, tmp_path: Path) -> None:
+    """After a vLLM upgrade, ask of each new field: does it size an allocation, reach a tokenizer or processor, or hold
+    prompts, a schema or media? Then request_cost.py must cover it. A new route must declare its body as a model."""
+    openapi = app.openapi()
+    lines = {f"{route.path}:" for route in app.routes if not getattr(route, "body_field", None)}
+    lines |= {f"{route.path}: parsed" for route in app.routes if isinstance(route, APIRoute) and route.body_field}
+    bodies = [operation.get("requestBody") for path in openapi["paths"].values() for operation in path.values()]
+    own_classes = list_vllm_classes()
+    pending = re.findall(r'schemas/([^"]+)', json.dumps(bodies))
+    schemas = dict(openapi["components"]["schemas"])
+    while pending:
+        if schema := schemas.pop(pending.pop(), None):
+            pending += re.findall(r'schemas/([^"]+)', json.dumps(schema))
+            if schema.get("title") in own_classes:
+                lines.add(" ".join([f"{schema['title']}:", *sorted(schema.get("properties", ()))]))
+    current = tmp_path / REVIEWED.name
+    current.write_text("\n".join(sorted(lines)) + "\n")
+    assert current.read_text() == REVIEWED.read_text(), f"review the changes, then run: cp {current} {REVIEWED}"
+
+
+def list_vllm_classes() -> set[str]:
+    """Returns the names of vLLM's own classes. The `openai` package's types change without vLLM reading more."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("vllm.")]
+    classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
+    return {value.__name__ for value in classes if value.__module__.startswith("vllm.")}
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        *((path, HELLO) for path in (CHAT, "/tokenize", "/v1/messages", "/v1/messages/count_tokens")),
+        *((path, HELLO) for path in ("/v1/embeddings", "/pooling", "/classify")),
+        (f"{CHAT}/batch", {"messages": [MESSAGES]}),
+        ("/v1/responses", {"input": "a"}),
+        ("/score", {"text_1": "a", "text_2": "b"}),
+        ("/rerank", {"query": "a", "documents": ["b"]}),
+        ("/v1/systemone", {"state": "a", "questions": {}}),
+    ],
+)
+def test_template_kwargs_only_set_template_variables(app: FastAPI, path: str, body: Body) -> None:
+    for name in ("tokenize", "padding", "max_length", "tokenizer_kwargs", "return_tensors", "chat_template"):
+        assert_refused(post(app, path, {**body, "chat_template_kwargs": {name: "1"}}), f"{name} is an")
+    variables = {"enable_thinking": False, "documents": [], "add_generation_prompt": True, "max_words": 10**9}
+    assert post(app, path, {**body, "chat_template_kwargs": variables}).is_success
+
+
+@pytest.mark.parametrize("field", ["mm_processor_kwargs", "media_io_kwargs"])
+def test_vllm_itself_refuses_processor_arguments(app: FastAPI, field: str) -> None:
+    assert_refused(post(app, "/tokenize", {**HELLO, field: {"image": {"size": 10**6}}}), field)
+    assert post(app, "/tokenize", {**HELLO, field: {}}).status_code == 200
+
+
+@pytest.mark.parametrize("n", [128, 128.0, "128", " 1_28.0"])
+def test_completions_are_counted_after_parsing(app: FastAPI, n: object) -> None:
+    assert_refused(post(app, "/v1/completions", {"prompt": ["a"] * 17, "n": n}), "17 prompts with 128 completions")
+    assert post(app, "/v1/completions", {"prompt": ["a"] * 16, "n": n}).is_success
+    assert post(app, "/v1/completions", {"prompt": [1] * 3000, "n": n}).is_success
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field", "entry"),
+    [
+        ("/v1/embeddings", {}, "input", "a"),
+        ("/v1/embeddings", {}, "input", [1]),
+        ("/v1/embeddings", {}, "messages", MESSAGES),
+        (f"{CHAT}/batch", {}, "messages", MESSAGES),
+        ("/v2/embed", {}, "inputs", PART),
+        ("/score", {"text_1": "a"}, "text_2", PART),
+        ("/rerank", {"query": "a", "prompt": "a decoy"}, "documents", PART),
+        ("/generative_scoring", {"query": "a", "label_token_ids": [1]}, "items", "a"),
+    ],
+)
+def test_every_kind_of_batch_is_limited(app: FastAPI, path: str, body: Body, field: str, entry: object) -> None:
+    assert_refused(post(app, path, {**body, field: [entry] * 2049}), f"{field} has 2049 entries")
+    assert post(app, path, {**body, field: [entry] * 2048}).is_success
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field", "make_value"),
+    [
+        ("/v1/completions", {"prompt": ["a"] * 16, "n": 128}, "stop_token_ids", lambda size: [1] * size),
+        ("/v1/completions", {"prompt": ["a"] * 16, "n": 128}, "future_field", lambda size: "a" * size),
+        ("/rerank", {"documents": ["a"] * 2048}, "query", lambda size: "a" * size),
+        ("/score", {"text_2": ["a"] * 2048}, "text_1", lambda size: ["a" * size]),
+        (CHAT, {"messages": MESSAGES * 3000}, "chat_template_kwargs", lambda size: {"eos_token": "a" * size}),
+    ],
+)
+def test_a_large_field_is_not_multiplied(
+    app: FastAPI, path: str, body: Body, field: str, make_value: Callable[[int], object]
+) -> None:
+    assert_refused(post(app, path, {**body, field: make_value(10_000)}), f"{field} is repeated")
+    assert post(app, path, {**body, field: make_value(1000)}).is_success
+
+
+def test_embeddings_are_converted_once_per_type(app: FastAPI) -> None:
+    assert_refused(post(app, "/v2/embed", {"texts": ["a"], "embedding_types": ["binary"] * 2}), "twice")
+    assert post(app, "/v2/embed", {"texts": ["a"], "embedding_types": ["binary", "float"]}).is_success
+
+
+@pytest.mark.parametrize(
+    ("schema", "message"),
+    [
+        ({"items": {"minItems": 10**9}}, "minItems"),
+        ({"prefixItems": [{"minItems": 10**6}, {"minItems": 10**6}, {"minItems": -(10**9)}]}, "minItems"),
+        ({"prefixItems": [{"minItems": 500_000}] * 2}, None),
+        ({"anyOf": [{"type": "array", "maxItems": 2e9}]}, "maxItems"),
+        ({"pattern": "^a{2,10000}$"}, "Repetitions"),
+        ({"pattern": "^a{99999999999999999999}$"}, "Repetitions"),
+        ({"pattern": '^"a{1000}$'}, "Repetitions"),
+        ({"pattern": "^[a-z]{1,255}{}$", "maxItems": 100, "maxLength": 10**9}, None),
+    ],
+)
+def test_costly_schemas_are_found_wherever_they_are_compiled(app: FastAPI, schema: Body, message: str | None) -> None:
+    tool = {"type": "function", "function": {"name": "a", "parameters": schema}}
+    strict = {"type": "function", "name": "a", "parameters": schema, "strict": "true"}
+    named = {"type": "json_schema", "name": "a", "schema": schema}
+    choice_with_decoys = {"type": "function", "function": {"name": "a"}, "mode": "auto", "keys": 1}
+    for path, body in [
+        (CHAT, {"tools": [tool], "tool_choice": "required"}),
+        (CHAT, {"tools": [tool], "tool_choice": choice_with_decoys}),
+        (CHAT, {"structured_outputs": {"json": json.dumps(schema)}}),
+        (CHAT, {"response_format": {"type": "json_schema", "json_schema": named}}),
+        (f"{CHAT}/batch", {"messages": [MESSAGES], "response_format": {"type": "json_schema", "json_schema": named}}),
+        ("/v1/messages", {"output_config": {"format": named}}),
+        ("/v1/messages", {"tools": [{"name": "a", "strict": True, "input_schema": schema}]}),
+        ("/v1/responses", {"input": "a", "text": {"format": named}}),
+        ("/v1/responses", {"input": "a", "tools": [{**strict, "function": {}}]}),
+    ]:
+        response = post(app, path, HELLO | body)
+        if message:
+            assert_refused(response, message)
+        else:
+            assert response.is_success, response.text
+    assert post(app, CHAT, {**HELLO, "tools": [tool]}).is_success  # not compiled
+
+
+def test_pixels_are_limited_for_the_whole_request(app: FastAPI) -> None:
+    file = BytesIO()
+    Image.new("1", (5000, 5000)).save(file, "PNG")
+    image = base64.b64encode(file.getvalue()).decode()
+    for path, part, max_count in [
+        (CHAT, {"type": "image_url", "image_url": {"url": f"DATA:text/plain;base64,{image}"}}, 10),
+        (CHAT, {"type": "video_url", "video_url": {"url": f"data:video/jpeg;base64,{image},{image}"}}, 5),
+        ("/v1/messages", {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": image}}, 10),
+    ]:
+        message = {"role": "user", "content": [part]}
+        assert_refused(post(app, path, {**HELLO, "messages": [message] * (max_count + 1)}), "pixels in total")
+        assert post(app, path, {**HELLO, "messages": [message] * max_count}).is_success
+
+
+@pytest.mark.parametrize(
+    ("path", "make_body"),
+    [
+        ("/v1/responses", lambda count: {"input": [0] * count}),
+        (CHAT, lambda count: {"messages": [{}] * count}),
+        (CHAT, lambda count: {**HELLO, "logit_bias": dict.fromkeys(range(count), "a")}),
+        ("/v1/messages", lambda count: {**HELLO, "messages": [{"role": "user", "content": [0] * count}]}),
+    ],
+)
+def test_errors_do_not_grow_with_the_request(app: FastAPI, path: str, make_body: Callable[[int], Body]) -> None:
+    first_line = post(app, path, make_body(1)).json()["error"]["message"].splitlines()[0]
+    assert "validation error" in first_line
+    assert post(app, path, make_body(500)).json()["error"]["message"].startswith(first_line)
+
+
+def test_forms_are_checked_too(app: FastAPI) -> None:
+    client = TestClient(app)
+    files = {"file": ("a.wav", b"a")}
+    assert_refused(client.post("/v1/audio/transcriptions", files=files, data={"n": "9999"}), "9999 completions")
+    assert client.post("/v1/audio/transcriptions", files=files, data={"n": "2"}).is_success
+
+
+@pytest.mark.parametrize("content", [b'{"prompt": "x"', b"[]", b"\xff"])
+def test_a_body_that_is_no_json_object_gets_400(app: FastAPI, content: bytes) -> None:
+    response = TestClient(app).post("/v1/completions", content=content, headers={"content-type": "application/json"})
+    assert response.status_code == 400
