@@ -20,7 +20,8 @@ from raylm.engines.vllm_errors import make_validation_error
 
 MAX_ENTRIES = 2048
 """Maximum number of prompts in a request, as in OpenAI's API, and of completions for all of them together."""
-_MAX_REPEATED_MIB = 16
+_MAX_SHARED_MIB = 16
+_MAX_VARIABLES_MIB = 1  # tokenizing takes about 250 bytes per character
 _MAX_PIXELS = 250_000_000  # 1 GB once decoded
 _MAX_ITEMS = 1_000_000
 _LONG_REPETITION = re.compile(r"\{(\d*,)?0*[1-9]\d{3}")  # 1000 or more, as in a{1000} and a{2,1000}
@@ -96,12 +97,12 @@ def _check_batch(fields: Mapping[str, object], prompt_counts: Mapping[str, int])
     if isinstance(formats, list) and len(set(map(str, formats))) < len(formats):  # each converts the whole batch
         raise make_validation_error("embedding_types names a type twice. Remove the repetition.", "embedding_types")
     shared = {name: value for name, value in fields.items() if name not in prompt_counts}
-    _check_repeated_size(shared, num_sequences, "prompts or completions")
+    _check_repeated_size(shared, num_sequences, "prompts or completions", _MAX_SHARED_MIB)
 
 
 def _check_template_variables(fields: Mapping[str, object], tokenizer_arguments: Collection[str]) -> None:
     variables = fields.get("chat_template_kwargs")
-    if not isinstance(variables, dict):
+    if not variables or not isinstance(variables, dict):
         return
     for name in variables:
         if name in tokenizer_arguments:
@@ -110,17 +111,18 @@ def _check_template_variables(fields: Mapping[str, object], tokenizer_arguments:
             raise make_validation_error(message, "chat_template_kwargs")
     # A template prints variables such as eos_token once per message.
     num_messages = sum(1 for _ in _walk_objects([fields.get(name) for name in _PROMPT_FIELDS]))
-    _check_repeated_size({"chat_template_kwargs": variables}, num_messages, "messages")
+    repeated = {name: value for name, value in variables.items() if name not in ("documents", "tools")}
+    _check_repeated_size({"chat_template_kwargs": repeated}, num_messages, "messages", _MAX_VARIABLES_MIB)
 
 
-def _check_repeated_size(fields: Mapping[str, object], count: int, unit: str) -> None:
+def _check_repeated_size(fields: Mapping[str, object], count: int, unit: str, max_mib: int) -> None:
     """Refuses fields that are too large to be copied `count` times, whatever their names."""
     if count <= 1:
         return
     sizes = {name: len(name) + len(str(value)) for name, value in fields.items()}
-    if sum(sizes.values()) * count > _MAX_REPEATED_MIB * 2**20:
+    if sum(sizes.values()) * count > max_mib * 2**20:
         largest = max(sizes, key=lambda name: sizes[name])
-        message = f"{largest} is repeated for {count} {unit}, which takes more than {_MAX_REPEATED_MIB} MiB."
+        message = f"{largest} is repeated for {count} {unit}, which takes more than {max_mib} MiB."
         raise make_validation_error(f"{message} Shorten it, or send fewer {unit}.", largest)
 
 

@@ -7,7 +7,6 @@ import asyncio
 import base64
 import json
 import re
-import sys
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
@@ -90,9 +89,11 @@ def test_every_route_and_request_field_has_been_reviewed(app: FastAPI, tmp_path:
 
 def list_vllm_classes() -> set[str]:
     """Returns the names of vLLM's own classes. The `openai` package's types change without vLLM reading more."""
-    modules = [module for name, module in sys.modules.items() if name.startswith("vllm.")]
-    classes = [value for module in modules for value in vars(module).values() if issubclass(type(value), type)]
-    return {value.__name__ for value in classes if value.__module__.startswith("vllm.")}
+    import vllm
+
+    root = Path(vllm.__file__).parent
+    files = [*root.glob("*.py"), *root.glob("entrypoints/**/*.py"), *root.glob("renderers/**/*.py")]
+    return {name for file in files for name in re.findall(r"^class (\w+)", file.read_text(), re.M)}
 
 
 @pytest.mark.parametrize(
@@ -152,7 +153,7 @@ def test_every_kind_of_batch_is_limited(app: FastAPI, path: str, body: Body, fie
         ("/v1/completions", {"prompt": ["a"] * 16, "n": 128}, "future_field", lambda size: "a" * size),
         ("/rerank", {"documents": ["a"] * 2048}, "query", lambda size: "a" * size),
         ("/score", {"text_2": ["a"] * 2048}, "text_1", lambda size: ["a" * size]),
-        (CHAT, {"messages": MESSAGES * 3000}, "chat_template_kwargs", lambda size: {"eos_token": "a" * size}),
+        (CHAT, {"messages": MESSAGES * 300}, "chat_template_kwargs", lambda size: {"eos_token": "a" * size}),
     ],
 )
 def test_a_large_field_is_not_multiplied(
