@@ -99,8 +99,8 @@ def _export(options: Namespace) -> None:
         return
     if "step" in result:
         print(f"exported step   {result['step']}")
-        print(f"model           {result['export_dir'] or result['adapter_dir']}")
-        print(f"data type       {result['dtype'] or 'fp32'}")
+        print(f"model           {result['export_dir']}")
+        print(f"data type       {result['dtype']}")
         _print_kept_change(result["kept_ratio"])
     if file := result.get("gguf"):
         print(f"GGUF file       {file['file']} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
@@ -115,7 +115,7 @@ def _export(options: Namespace) -> None:
         _print_kept_change(quantized["kept_ratio"])
     if options.push:
         print(f"repository      {result['repository']}")
-    if not publishes and result["export_dir"]:
+    if not publishes:
         print(f"try it          raylm chat {shlex.quote(result['export_dir'])}")
 
 

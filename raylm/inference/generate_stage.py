@@ -80,6 +80,8 @@ class GenerateStage:
     """
 
     def __init__(self, config: GenerateConfig, folder: str, files: Sequence[SourceFile], use_gpu: bool) -> None:
+        from raylm.models.weight_files import resolve_engine_folder  # imports PyTorch
+
         self._error: RaylmError | None = None
         try:
             lora: dict[str, int | None] = {}
@@ -89,7 +91,7 @@ class GenerateStage:
                 rank = round_up_lora_rank(check_adapter_folder(config.adapter, folder))
                 lora = {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
             llm = load_engine(
-                fetch_model(folder, weights=True),
+                resolve_engine_folder(folder, config.engine.get("revision")),
                 dtype=config.dtype,
                 max_model_len=config.max_model_len,
                 seed=config.seed,

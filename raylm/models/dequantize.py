@@ -1,9 +1,10 @@
-"""Converts models that are published in FP8 or MXFP4 to bf16, file to file, into the user's cache.
+"""Converts models published in FP8, MXFP4 or bitsandbytes 4-bit to bf16, file to file, into the user's cache.
 
 For DeepSeek V3 and gpt-oss, these files are the originals. The converted folder is an ordinary model: it can be
 memory-mapped, and keeps the fp32 tensors and those that only vLLM reads. The cost is two bytes of disk space per
 weight. transformers' `dequantize=True` needs none, but it derives the size of a block from the number of scales, which
-gives wrong values if the last block is partial.
+gives wrong values if the last block is partial. bitsandbytes' files include their lookup tables, so converting them
+doesn't need that optional package.
 """
 
 import hashlib
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from pydantic import BaseModel, PositiveInt, ValidationError
 from torch import Tensor
 
 from raylm.errors import ModelError
@@ -43,7 +45,11 @@ _FP4_VALUES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -
 _MXFP4_BLOCK_BYTES = 16
 _NUM_ROWS = 1024
 """Number of rows of an FP8 matrix that are in memory at a time."""
-_WEIGHT_SCALE = re.compile(r"(weight_scale\w*|_scale_inv)$")
+_NUM_BNB_BLOCKS = 2**16
+"""Number of bitsandbytes blocks that are in memory at a time."""
+_BNB_TABLES = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
+_BNB_STATE = ".quant_state.bitsandbytes__"
+_WEIGHT_SCALE = re.compile(r"(weight_scale\w*|_scale_inv|\.absmax)$")
 _KV_CACHE_SCALE = re.compile(r"attn\.(\w+\.)?(q|k|v|kv|prob_output)_scale$")
 _OTHER_COPY = "Use a copy of the model in bf16."
 
@@ -66,13 +72,23 @@ class _OutputTensor:
         return math.prod(self.shape) * self.itemsize
 
 
+class _BnbState(BaseModel):
+    """The JSON that bitsandbytes stores with a 4-bit weight. The nested fields are for double quantization."""
+
+    shape: list[PositiveInt]
+    blocksize: PositiveInt
+    nested_blocksize: PositiveInt | None = None
+    nested_offset: float = 0.0
+
+
 def needs_conversion(config_json: Mapping[str, Any]) -> bool:
-    """Returns whether the content of a config.json describes FP8 or MXFP4 weights."""
-    return _get_quantization(config_json).get("quant_method") in _METHODS
+    """Returns whether the content of a config.json describes FP8, MXFP4 or bitsandbytes 4-bit weights."""
+    quantization = get_quantization(config_json)
+    return quantization.get("quant_method") in _METHODS or bool(quantization.get("load_in_4bit"))
 
 
 def describe_converted(hf_config: "PreTrainedConfig") -> None:
-    """Changes the configuration of an FP8 or MXFP4 model to that of its bf16 form. Others stay as they are."""
+    """Changes the configuration of a model that `needs_conversion` to describe its bf16 form."""
     parts = (hf_config, hf_config.get_text_config())
     if any(needs_conversion(vars(part)) for part in parts):
         for part in parts:
@@ -81,13 +97,13 @@ def describe_converted(hf_config: "PreTrainedConfig") -> None:
 
 
 def check_convertible(config_json: Mapping[str, Any], files: Sequence[Path], name: str) -> None:
-    """Raises ModelError for an unknown variant of FP8 or MXFP4. Reads no values.
+    """Raises ModelError for an unknown variant of a converted format. Reads no weights.
 
     files: with the weights; empty if they are not downloaded yet.
     name: the model, for messages.
     """
-    quantization = _get_quantization(config_json)
-    if quantization["quant_method"] == "mxfp4" and config_json.get("model_type") != "gpt_oss":
+    quantization = get_quantization(config_json)
+    if quantization.get("quant_method") == "mxfp4" and config_json.get("model_type") != "gpt_oss":
         raise ModelError(name, "has MXFP4 weights, which can be converted only for gpt-oss.", _OTHER_COPY)
     if "fp4" in f"{quantization.get('store_dtype')} {config_json.get('expert_dtype')}":
         raise ModelError(name, "has FP8 weights with experts in 4 bits, which cannot be converted.", _OTHER_COPY)
@@ -114,7 +130,8 @@ def find_converted_snapshot(snapshot: Path) -> Path | None:
     return folder if name and folder.is_dir() else None
 
 
-def _get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
+def get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the `quantization_config` in the content of a config.json. It's empty for an unquantized model."""
     text_config = config_json.get("text_config")
     parts = (config_json, text_config if isinstance(text_config, Mapping) else {})
     candidates = (part.get("quantization_config") for part in parts)
@@ -139,7 +156,7 @@ def _identify(folder: Path, files: Sequence[Path]) -> str:
 
 def _write_folder(source: Path, files: Sequence[Path], name: str, target: Path) -> None:
     config_json = read_json(source / "config.json")
-    plans = _plan_files(files, _get_quantization(config_json), name)
+    plans = _plan_files(files, get_quantization(config_json), name)
     total_bytes = sum(tensor.num_bytes for plan in plans for tensor in plan.values())
     size = f"{format_gib(total_bytes)} GiB"
     remedy = "Make room, or set XDG_CACHE_HOME to a folder on a larger disk."
@@ -211,7 +228,7 @@ def _write_tensors(tensors: Mapping[str, _OutputTensor], path: Path) -> Iterator
 
 
 def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: str) -> list[dict[str, _OutputTensor]]:
-    """Returns the tensors that replace those of each file. Reads no values.
+    """Returns the tensors that replace those of each file. Reads no weights.
 
     Raises ModelError if a quantized tensor or a scale would be left.
     """
@@ -232,7 +249,7 @@ def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: st
                 converted[key] = (key, _OutputTensor("BF16", tensor.shape, 2, compute))
                 dropped.add(scale_keys[0])
                 dropped |= {f"{layer}{dot}{kind}_scale" for dot in "._" for kind in ("activation", "input", "output")}
-        elif quantization["quant_method"] == "mxfp4" and key.endswith("_blocks"):
+        elif quantization.get("quant_method") == "mxfp4" and key.endswith("_blocks"):
             weight_key = key.removesuffix("_blocks")
             scales = stored.get(f"{weight_key}_scales")
             if scales is not None and _is_mxfp4(tensor, scales):
@@ -241,11 +258,16 @@ def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: st
                 compute = partial(_dequantize_mxfp4, tensor, scales)
                 converted[key] = (weight_key, _OutputTensor("BF16", shape, 2, compute))
                 dropped.add(f"{weight_key}_scales")
+        elif _BNB_STATE in key:
+            weight_key = key.partition(_BNB_STATE)[0]
+            if output := _plan_bnb_weight(stored, weight_key, tensor):
+                converted[weight_key] = (weight_key, output)
+                dropped |= {key, *(f"{weight_key}.{table}" for table in _BNB_TABLES)}
     kept = stored.keys() - converted.keys() - dropped
     for key in sorted(kept):
         tensor = stored[key]
         if _WEIGHT_SCALE.search(key) or (tensor.itemsize == 1 and tensor.dtype != torch.bool):
-            problem = f"has an unknown variant of FP8 or MXFP4: {key} is {tensor.dtype} of shape {list(tensor.shape)}"
+            problem = f"has an unknown variant of quantization: {key} is {tensor.dtype} of shape {list(tensor.shape)}"
             raise ModelError(name, f"{problem}, and its weight and scales do not fit together.", _OTHER_COPY)
     plans = []
     for handle in handles:
@@ -301,6 +323,43 @@ def _dequantize_mxfp4(blocks: Tensor, scales: Tensor) -> Iterator[Tensor]:
     for codes, exponents in zip(blocks, scales, strict=True):
         values = torch.nn.functional.embedding(codes.int(), values_of_byte).flatten(2)
         yield (values * _decode_scales(exponents)[..., None]).bfloat16().flatten(1).T.contiguous()
+
+
+def _plan_bnb_weight(stored: Mapping[str, Tensor], key: str, state_json: Tensor) -> _OutputTensor | None:
+    """Returns the bf16 form of an NF4 or FP4 weight, or None if one of its tensors is missing or has the wrong size."""
+    try:
+        state = _BnbState.model_validate_json(state_json.view(torch.uint8).numpy().tobytes())
+    except ValidationError:
+        return None
+    num_weights = math.prod(state.shape)
+    if key not in stored or stored[key].nbytes != math.ceil(num_weights / 2):
+        return None
+    num_blocks = math.ceil(num_weights / state.blocksize)
+    sizes = {"absmax": num_blocks, "quant_map": 16}
+    if state.nested_blocksize:
+        sizes |= {"nested_absmax": math.ceil(num_blocks / state.nested_blocksize), "nested_quant_map": 256}
+    tables = {name: stored[f"{key}.{name}"] for name in _BNB_TABLES if f"{key}.{name}" in stored}
+    if {name: table.numel() for name, table in tables.items()} != sizes:
+        return None
+    return _OutputTensor("BF16", state.shape, 2, partial(_dequantize_bnb, stored[key], tables, state))
+
+
+def _dequantize_bnb(packed: Tensor, tables: Mapping[str, Tensor], state: _BnbState) -> Iterator[Tensor]:
+    """Yields consecutive parts of a flattened NF4 or FP4 weight in bf16 (arXiv:2305.14314, section 3).
+
+    packed: each byte has two codes, the first in its high bits. `bnb_4bit_quant_storage` can give it any data type.
+    """
+    scales = tables["absmax"]
+    if state.nested_blocksize:
+        factors = tables["nested_absmax"].repeat_interleave(state.nested_blocksize)[: len(scales)]
+        scales = tables["nested_quant_map"][scales.int()] * factors + state.nested_offset
+    values_of_byte = torch.cartesian_prod(tables["quant_map"], tables["quant_map"]).float()
+    parts = packed.flatten().view(torch.uint8).split(_NUM_BNB_BLOCKS * state.blocksize // 2)
+    num_remaining = math.prod(state.shape)
+    for codes, part_scales in zip(parts, scales.split(_NUM_BNB_BLOCKS), strict=True):
+        values = torch.nn.functional.embedding(codes.int(), values_of_byte).flatten()[:num_remaining]
+        num_remaining -= len(values)
+        yield (values * part_scales.repeat_interleave(state.blocksize)[: len(values)]).bfloat16()
 
 
 def _decode_scales(scales: Tensor) -> Tensor:

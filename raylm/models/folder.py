@@ -185,7 +185,7 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
 
 def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
     """Records in a loaded configuration from where exports take further files, and what adapters name as their base.
-    That is never the bf16 form of an FP8 or MXFP4 model, which only this machine has."""
+    That is never the bf16 form of a quantized model, which only this machine has."""
     hf_config.name_or_path = resolve_model_folder(path, revision, needs_weights=False)
     setattr(hf_config, _COMMIT, find_downloaded_commit(path, revision))
 
@@ -318,10 +318,10 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
         remedy = ""
         if export:
             remedy = f"Its model is {folder / export}."
-        elif (folder / "adapter" / "adapter_config.json").is_file():  # the base model is quantized
-            remedy = f"Use the base model of this run with the adapter {folder / 'adapter'}."
         elif (folder / "checkpoints").is_dir():
             remedy = f"Export the model of this run: raylm export {folder}"
+        elif (folder / "adapter" / "adapter_config.json").is_file():
+            remedy = f"Merge its adapter into a model: raylm adapter merge {folder / 'adapter'} --output FOLDER"
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
     if isinstance(folder, Path):
         # tokenizer.model and similar files are read only if there is no tokenizer.json.

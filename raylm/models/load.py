@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
-    """Returns the transformers configuration of a model; for FP8 and MXFP4 files, that of their bf16 form. Raises
+    """Returns the transformers configuration of a model, or of its bf16 form if it `is_converted`. Raises
     ModelError."""
     from transformers import AutoConfig
 
@@ -99,8 +99,8 @@ def check_max_seq_len(
 
 def get_quantization_method(quantization_config: Mapping[str, Any]) -> str | None:
     """Returns the method in a `quantization_config`, or None if it names none. Older files of bitsandbytes have only
-    `load_in_4bit` or `load_in_8bit`."""
-    if quantization_config.get("load_in_4bit") or quantization_config.get("load_in_8bit"):
+    `load_in_8bit`."""
+    if quantization_config.get("load_in_8bit"):
         return "bitsandbytes"
     return quantization_config.get("quant_method")
 
@@ -243,7 +243,7 @@ def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dt
     """Returns the data type of most bytes in the files of a model.
 
     download: download the weights of a hub model. If this machine has no weights, returns the type that config.json
-        names, or fp32. Without it, FP8 and MXFP4 files are not converted, and count as bf16.
+        names, or fp32. Without it, nothing is converted, and a model that `is_converted` counts as bf16.
     """
     if not download and is_converted(config):
         return torch.bfloat16

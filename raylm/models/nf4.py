@@ -17,10 +17,13 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, suggest_extra
+from raylm.models.dequantize import get_quantization
 from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
 from raylm.models.kernels import find_package_problem
 from raylm.models.structure import get_decoder_blocks
+from raylm.models.weight_files import read_original_config
 from raylm.utils.formatting import format_gib
 
 if TYPE_CHECKING:
@@ -34,6 +37,8 @@ _ROUTER_NAMES = frozenset({"router", "gate"})
 _MAX_UNQUANTIZED_FRACTION = 0.1
 """Fraction of the weights of the decoder blocks that may stay unquantized without a warning."""
 _NUM_REPORTED_WEIGHTS = 3
+_QUANT_TYPE = "raylm_quant_type"
+"""Attribute of a linear module from a bitsandbytes checkpoint: nf4, fp4, or None if it wasn't quantized."""
 
 
 def check_bitsandbytes() -> None:
@@ -41,6 +46,21 @@ def check_bitsandbytes() -> None:
     problem = find_package_problem("bitsandbytes", "bitsandbytes")
     if problem:
         raise ModelError("training.method=qlora", f"needs {problem}.", suggest_extra("quantization"))
+
+
+def adopt_published_quantization(model: "PreTrainedModel", config: ModelConfig) -> None:
+    """Makes QLoRA use the 4-bit type and the skipped modules of a bitsandbytes checkpoint, so that quantizing its bf16
+    form restores the published weights. The model needs no weights, and has no adapters."""
+    from transformers.quantizers.quantizers_utils import should_convert_module
+
+    quantization = get_quantization(read_original_config(config))
+    if not quantization.get("load_in_4bit"):
+        return
+    quant_type = quantization.get("bnb_4bit_quant_type", "fp4")
+    for name, module in model.named_modules():
+        if isinstance(module, nn.Linear):
+            is_quantized = should_convert_module(name, quantization.get("llm_int8_skip_modules"))
+            setattr(module, _QUANT_TYPE, quant_type if is_quantized else None)
 
 
 def check_quantizable(model: "PreTrainedModel") -> None:
@@ -83,7 +103,7 @@ def find_quantizable_linears(blocks: nn.Module) -> dict[str, nn.Linear]:
     return {
         name: module
         for name, module in blocks.named_modules()
-        if type(module) is nn.Linear and routers.isdisjoint(name.split("."))
+        if type(module) is nn.Linear and routers.isdisjoint(name.split(".")) and _get_quant_type(module)
     }
 
 
@@ -99,14 +119,6 @@ def replace_with_nf4_linears(
         if the norms were trained.
     """
     blocks = get_decoder_blocks(model)
-    already_quantized = [module for module in blocks.modules() if hasattr(module, "quant_state")]
-    if already_quantized:  # in the model's files
-        for linear in already_quantized:
-            # as in _as_linear4bit
-            linear.compute_dtype = compute_dtype
-            linear.support_avx512bf16_for_cpu = False
-            linear.register_forward_pre_hook(_autocast_input)
-        return
     for name, module in find_quantizable_linears(blocks).items():
         if not module.weight.requires_grad:
             parent, _, attribute = name.rpartition(".")
@@ -119,12 +131,16 @@ def replace_with_nf4_linears(
             setattr(layer, attribute, _as_linear4bit(module, compute_dtype))
 
 
+def _get_quant_type(linear: nn.Linear) -> str | None:
+    return getattr(linear, _QUANT_TYPE, "nf4")
+
+
 def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
     """Returns a module of bitsandbytes with the same weight, not yet quantized, and the same bias."""
     from bitsandbytes.nn import Linear4bit, Params4bit
 
     module = Linear4bit(linear.in_features, linear.out_features, compute_dtype=compute_dtype, device="meta")
-    module.weight = Params4bit(linear.weight.data, quant_type="nf4", module=module)
+    module.weight = Params4bit(linear.weight.data, quant_type=_get_quant_type(linear), module=module)
     module.bias = linear.bias
     # Otherwise, CPUs with AVX512-BF16 would use a kernel that has no gradients.
     module.support_avx512bf16_for_cpu = False

@@ -15,6 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
+from raylm.models.nf4 import adopt_published_quantization
 from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.models.vision import find_audio_modules, get_vision_modules
 from raylm.optim.build import matches_name_parts
@@ -32,6 +33,8 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
 
     Modifies `model`. Raises ModelError.
     """
+    if config.method.quantized:
+        adopt_published_quantization(model, config.model)
     if config.method.adapter:
         lora = config.lora
         if lora.adapter:

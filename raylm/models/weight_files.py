@@ -18,7 +18,13 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
-from raylm.models.dequantize import check_convertible, convert_to_bf16, find_converted_snapshot, needs_conversion
+from raylm.models.dequantize import (
+    check_convertible,
+    convert_to_bf16,
+    find_converted_snapshot,
+    get_quantization,
+    needs_conversion,
+)
 from raylm.models.download import fetch_model
 from raylm.models.folder import (
     SMALL_FILES,
@@ -96,21 +102,21 @@ def list_weight_files(folder: Path) -> list[Path]:
 
 
 def is_converted(config: ModelConfig) -> bool:
-    """Returns whether a model is published in FP8 or MXFP4, so that transformers reads its bf16 form. Reads only its
-    configuration."""
-    return needs_conversion(_read_config_json(config))
+    """Returns whether a model is published in FP8, MXFP4 or bitsandbytes 4-bit, so that transformers reads its bf16
+    form. Reads only its configuration."""
+    return needs_conversion(read_original_config(config))
 
 
 def check_conversion(config: ModelConfig) -> None:
-    """Raises ModelError if a model has an unknown variant of FP8 or MXFP4. Neither downloads nor reads weights."""
+    """Raises ModelError for an unknown variant of a converted format. Neither downloads nor reads weights."""
     if is_converted(config):
-        check_convertible(_read_config_json(config), find_original_files(config, download=False), config.path)
+        check_convertible(read_original_config(config), find_original_files(config, download=False), config.path)
 
 
 def resolve_weights_folder(config: ModelConfig) -> str:
     """Returns the folder or hub id from which the weights of a model are loaded for training and for changing them.
 
-    It's the result of `resolve_local_model`, except for FP8 and MXFP4 models. These are downloaded and converted once
+    It's the result of `resolve_local_model`, unless the model `is_converted`. Then it's downloaded and converted once
     (dequantize.py), so checks must not call this. Raises ModelError.
     """
     location = resolve_local_model(config.path)
@@ -118,7 +124,7 @@ def resolve_weights_folder(config: ModelConfig) -> str:
         return location
     if converted := _find_converted_commit(config):
         return str(converted)
-    check_convertible(_read_config_json(config), (), config.path)  # before the download
+    check_convertible(read_original_config(config), (), config.path)  # before the download
     folder = Path(location)
     if not folder.is_dir():
         folder = download_model(location, config.revision)
@@ -128,9 +134,20 @@ def resolve_weights_folder(config: ModelConfig) -> str:
     return str(convert_to_bf16(folder, files, config.path))
 
 
+def resolve_engine_folder(path: str, revision: str | None = None) -> str:
+    """Returns the folder or hub id from which vLLM loads a model for inference. Raises ModelError.
+
+    vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
+    """
+    config = ModelConfig(path=path, revision=revision)
+    if get_quantization(read_original_config(config)).get("load_in_4bit"):
+        return resolve_weights_folder(config)
+    return resolve_local_model(path)
+
+
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
-    """Returns the files from which transformers reads the weights: see `find_original_files`. For FP8 and MXFP4 models,
-    they are the converted ones, and the originals are converted if this machine has them."""
+    """Returns the files from which transformers reads the weights: see `find_original_files`. If the model
+    `is_converted`, they are the converted ones, and the originals are converted if this machine has them."""
     if not is_converted(config):
         return find_original_files(config, download=download)
     if _find_converted_commit(config) or find_original_files(config, download=download):
@@ -286,7 +303,8 @@ def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
     return getattr(model, _FP32_NAMES, frozenset())
 
 
-def _read_config_json(config: ModelConfig) -> dict[str, Any]:
+def read_original_config(config: ModelConfig) -> dict[str, Any]:
+    """Returns the content of a model's config.json, with the `quantization_config` that its bf16 form lacks."""
     return read_config_json(resolve_model_folder(config.path, config.revision, needs_weights=False), config.revision)
 
 

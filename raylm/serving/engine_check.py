@@ -142,8 +142,6 @@ class EngineCheck:
             return "this CPU has no VNNI, so sums of 8-bit products can overflow"
         if not is_adapter and probe.loses_change_in(self._get_dtype()):
             return f"the engine casts them to {self._get_dtype()}, which loses the training's change. Set dtype=float32"
-        if is_adapter and probe.is_quantized:
-            return "the base is quantized"
         return None
 
     def _get_dtype(self) -> str:

@@ -36,7 +36,6 @@ from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
-from raylm.models.folder import resolve_local_model
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_base_models, serve_adapters
@@ -94,7 +93,9 @@ class Replica:
         check_vllm(args.model)
         shorten_socket_paths()
         import_vllm()
-        folder = resolve_local_model(args.model)
+        from raylm.models.weight_files import resolve_engine_folder  # imports PyTorch
+
+        folder = resolve_engine_folder(args.model, args.engine.get("revision"))
         tokenizer_folder = find_tokenizer_folder(folder, args.engine)
         self._supports_auto_tool_choice = supports_auto_tool_choice(
             args.tool_call_parser, args.engine, tokenizer_folder
@@ -193,6 +194,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
     import torch
 
+    from raylm.models.weight_files import resolve_engine_folder
     from raylm.utils.dtypes import has_native_bf16
 
     on_cpu = is_cpu_platform()
@@ -200,7 +202,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     defaults = prepare_engine(folder, {"max_model_len": args.max_model_len, **args.engine}, use_gpu=not on_cpu)
     args = args.model_copy(update={"engine": args.engine | defaults})
     if args.speculation and args.speculation.model:
-        speculation = args.speculation.model_copy(update={"model": resolve_local_model(args.speculation.model)})
+        speculation = args.speculation.model_copy(update={"model": resolve_engine_folder(args.speculation.model)})
         args = args.model_copy(update={"speculation": speculation})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)

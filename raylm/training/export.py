@@ -34,7 +34,6 @@ from raylm.models.export.save import export_adapter, resolve_export_dtype
 from raylm.models.export.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.models.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
-from raylm.models.nf4 import replace_with_nf4_linears
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import unwrap_model
 from raylm.models.tokenizer import load_tokenizer
@@ -101,11 +100,11 @@ class ExportResult(ReadableResult):
 
     step: int
     """Step of the exported checkpoint."""
-    export_dir: str | None
-    """Folder or URI of the model. None for a quantized base model."""
+    export_dir: str
+    """Folder or URI of the model."""
     adapter_dir: str | None
     """Folder or URI of the adapter. None without LoRA."""
-    dtype: str | None
+    dtype: str
     """Data type of the weights in `export_dir`: bf16, fp16 or fp32."""
     kept_ratio: float | None
     """Fraction of the training's change that the written files keep, from 0 to 1. None if it cannot be measured."""
@@ -215,23 +214,16 @@ def _export_model(
     config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. state: has weights that replace the model's."""
-    is_quantized = bool(getattr(unwrap_model(model).config, "quantization_config", None))
     tokenizer, end_tokens = prepare_export_tokenizer(config)
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)
         base = load_memory_mapped(config.model, run.path, scores=config.objective.spec.scores)
-    if is_quantized and base is not None:
-        for loaded in (model, base):
-            replace_with_nf4_linears(loaded, torch.device("cpu"), compute_dtype=torch.float32)
     trained = _measure_trained_model(config, model, base, state, tokenizer, _Progress(run).advance)
     events = read_events(run.path)
     started = events[0]["time"] if events else 0.0
-    probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step, is_quantized=is_quantized)
+    probe = replace(trained.probe, run=run.path.name, started=started, step=meta.step)
     trained = replace(trained, probe=probe)
-    if is_quantized:
-        adapter_probe = _export_adapter(config, run, model, meta, tokenizer, trained, base)
-        return ExportResult(meta.step, None, store_model(run, run.adapter), None, adapter_probe.kept_ratio)
     adapter_error = None
     if config.method.adapter:
         try:

@@ -22,7 +22,7 @@ from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import SUMMARY_FILE, RunDir
 from raylm.training.job import WorkerResult
 from raylm.utils.display import ReadableResult
-from raylm.utils.filesystem import format_path, get_basename
+from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_labeled
 from raylm.utils.remote_path import AnyPath, delete_path, parse_path, retry, to_location
 from raylm.utils.urls import hide_secrets
@@ -94,15 +94,12 @@ class TrainResult(ReadableResult):
         if self.export_dir:
             best = "" if self.exported_step == self.steps else f" of {self.steps}: the best one (checkpoint.metric)"
             rows += [("exported step", f"{self.exported_step}{best}"), ("model", hide_secrets(self.export_dir))]
-        elif self.adapter_dir:
-            rows.append(("adapter", hide_secrets(self.adapter_dir)))
         return format_labeled(rows)
 
 
 def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None") -> TrainResult:
     """Writes the last event and report.html, and returns the run's result."""
-    model = (exported.export_dir or exported.adapter_dir) if exported else None
-    write_end_event(run, result, model=model and format_path(model))
+    write_end_event(run, result, model=format_path(exported.export_dir) if exported else None)
     write_run_report(run.path, uri=run.uri)
     return retry(_read_result, run)
 
@@ -138,7 +135,7 @@ def has_all_results(config: TrainConfig, run: RunDir) -> bool:
     if not config.export.enabled:
         return True
     has_adapter = not config.method.adapter or _find_model(run, run.adapter.name)
-    return bool(end["model"] and _find_model(run, get_basename(end["model"])) and has_adapter)
+    return bool(end["model"] and _find_model(run, run.export.name) and has_adapter)
 
 
 def _find_model(run: RunDir, name: str) -> AnyPath | None:
@@ -152,8 +149,7 @@ def _read_result(run: RunDir) -> TrainResult:
     assert end is not None
     export = _find_model(run, run.export.name) if end["model"] else None
     adapter = _find_model(run, run.adapter.name) if end["model"] else None
-    model = export or adapter
-    probe = parse_probe((model / PROBE_FILE).read_bytes()) if model else None
+    probe = parse_probe((export / PROBE_FILE).read_bytes()) if export else None
     return TrainResult(
         run_dir=to_location(run.store),
         export_dir=to_location(export) if export else None,

@@ -161,11 +161,12 @@ def _export_best(run_dir: Path, trust_remote_code: bool) -> bool:
     try:
         config, checkpoint = read_export_source(RunDir(run_dir), "best", trust_remote_code=trust_remote_code)
         with watch_export(run_dir):
-            return run_export(config, RunDir(run_dir), checkpoint).export_dir is not None
+            run_export(config, RunDir(run_dir), checkpoint)
     except Exception as error:  # the sweep's other results are still valid
         message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step best"
         logger.warning(message, error, run_dir, exc_info=not isinstance(error, RaylmError))
         return False
+    return True
 
 
 def _build_row(configs: TrialConfigs, trial: Trial) -> dict[str, object]:

@@ -80,7 +80,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base), revision=revision)
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
-    peft_model = load_base_with_adapter(base_config, adapter, num_tokens=len(tokenizer) if has_tokenizer else 0)
+    peft_model = load_base_with_adapter(base_config, adapter, tokenizer if has_tokenizer else None)
     is_reward_model = not unwrap_model(peft_model).can_generate()
     probe = Probe([], [], [])
     peaks = [0.0]
@@ -119,16 +119,12 @@ def _measure_adapter(
         saved = None
     prompts = saved.prompts if saved else make_probe_prompts(tokenizer)
     trained = compute_probe_log_probs(peft_model, prompts, record_peaks(peft_model, peaks))
-    if saved and not saved.is_quantized:
+    if saved:
         if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
             return replace(saved, written=[], kept_ratio=None)
         message = "%s gives other log-probabilities with this base than in its training, by %.2g nats per token."
         logger.warning(
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
         )
-        saved = None
     with peft_model.disable_adapter():
-        probe = Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))
-    if saved:  # trained on the quantized version of this base
-        probe = replace(probe, run=saved.run, started=saved.started, step=saved.step)
-    return probe
+        return Probe(prompts, trained, compute_probe_log_probs(peft_model, prompts))

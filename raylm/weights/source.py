@@ -12,13 +12,13 @@ from raylm.models.folder import ModelLocation, find_exported_model, is_adapter, 
 from raylm.runs.checkpoints.layout import META_FILE, find_newest_checkpoint
 from raylm.runs.storage import open_existing_run
 from raylm.utils.filesystem import get_scheme
-from raylm.utils.remote_path import parse_path, read_modified_time, to_location
+from raylm.utils.remote_path import parse_path, read_modified_time
 
 logger = logging.getLogger(__name__)
 
 
 def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None]) -> Path:
-    """Returns the result of `resolve_source_folder`, or its bf16 form if it has FP8 or MXFP4 weights.
+    """Returns the result of `resolve_source_folder`, or its bf16 form if it `is_converted`.
 
     check: raises ModelError if the caller cannot use such a model. It is called before the download and the conversion.
     """
@@ -58,10 +58,6 @@ def _locate_source(model: str) -> ModelLocation:
         logger.info("exporting the model of %s", store)
         with open_existing_run(model) as run:
             export_run(run)
-    adapter = to_location(store / "adapter")
-    if is_adapter(adapter) and not exported.is_file() and not (store / "config.json").is_file():
-        remedy = f"{_suggest_merge(adapter)} --base UNQUANTIZED_MODEL"
-        raise ModelError(model, "has only an adapter, as when the base model is quantized.", remedy)
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
         raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")

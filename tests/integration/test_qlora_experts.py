@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +13,14 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.experts import quantized
-from raylm.models.load import load_model_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.checks.method import check_method
 from raylm.training.job import WorkerJob
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.worker.memory import RankMemory, choose_experts_folder
-from raylm.weights.merge import run_merge
 from tests.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.published import build_published, read_tensors
 from tests.ranks import Ranks, train_rank
@@ -105,9 +101,10 @@ def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, m
 
 @pytest.mark.parametrize("expert_rank", [pytest.param(0, marks=SLOW), 2])
 def test_exports_have_the_original_experts_also_if_the_base_was_quantized(
-    expert_rank: int, model: Path, tmp_path: Path
+    expert_rank: int, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """bitsandbytes quantizes only the linear modules of a base, so both runs quantize the experts themselves."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     options = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
     AutoModelForCausalLM.from_pretrained(model, quantization_config=options).save_pretrained(tmp_path / "base")
     load_tokenizer(str(model)).save_pretrained(tmp_path / "base")
@@ -117,24 +114,12 @@ def test_exports_have_the_original_experts_also_if_the_base_was_quantized(
         config = make_config(base, tmp_path / name, *settings)
         curves.append(read_curve(run_in_process(config, Rows())))
     np.testing.assert_allclose(*curves, rtol=2e-3)
-    run_merge(tmp_path / "stored/adapter", tmp_path / "merged", str(model))
     stored = read_tensors(model)
-    for folder in (tmp_path / "original/export", tmp_path / "merged"):
+    for folder in (tmp_path / "original/export", tmp_path / "stored/export"):
         written = read_tensors(folder)
         assert written.keys() == stored.keys()
         change = max((written[key].float() - stored[key].float()).abs().max() for key in stored if ".experts." in key)
         assert 0 < change < 0.005 if expert_rank else change == 0, "NF4 would change weights by 0.03"
-
-
-@pytest.mark.parametrize(("targets", "is_refused"), [("all-linear", True), ("[q_proj]", False)])
-def test_shared_experts_of_a_quantized_glm_get_no_adapters(
-    targets: str, is_refused: bool, published: Callable[[str], Path], tmp_path: Path
-) -> None:
-    config = make_config(published("glm4_moe"), tmp_path, *QLORA, f"lora.target_modules={targets}")
-    hf_config = load_model_config(config.model)
-    hf_config.quantization_config = {"quant_method": "bitsandbytes", "load_in_4bit": True}
-    with pytest.raises(ModelError, match="PEFT cannot adapt its model") if is_refused else nullcontext():
-        check_method(config, hf_config)
 
 
 def test_experts_wait_in_files_if_the_host_lacks_memory(

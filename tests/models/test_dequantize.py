@@ -1,4 +1,4 @@
-"""FP8 and MXFP4 files become bf16 files in the cache, once."""
+"""FP8, MXFP4 and bitsandbytes 4-bit files become bf16 files in the cache, once."""
 
 import json
 import logging
@@ -20,7 +20,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.folder import read_json
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
-from raylm.models.weight_files import check_conversion, find_weight_files, resolve_weights_folder
+from raylm.models.weight_files import check_conversion, find_weight_files, resolve_engine_folder, resolve_weights_folder
 from raylm.utils.locks import lock_file
 from raylm.weights.source import resolve_source_folder
 from tests.published import FP8_BLOCK, read_tensors
@@ -71,6 +71,41 @@ def test_with_whole_blocks_the_bytes_are_those_of_transformers(name: str, publis
     assert ours.keys() == theirs.state_dict().keys()
     for key, expected in theirs.state_dict().items():
         assert torch.equal(ours[key].view(torch.uint8), expected.view(torch.uint8)), key
+
+
+@pytest.mark.parametrize(
+    ("quant_type", "nested", "blocksize", "storage", "shape"),
+    [
+        ("nf4", True, 64, torch.uint8, (130, 192)),
+        ("fp4", False, 128, torch.bfloat16, (6, 128)),
+        ("nf4", False, 64, torch.uint8, (9, 45)),
+    ],
+)
+def test_4_bit_weights_match_bitsandbytes(
+    quant_type: str,
+    nested: bool,
+    blocksize: int,
+    storage: torch.dtype,
+    shape: tuple[int, int],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from bitsandbytes.functional import dequantize_4bit, quantize_4bit
+
+    monkeypatch.setattr("raylm.models.dequantize._NUM_BNB_BLOCKS", 4)
+    weight = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    packed, state = quantize_4bit(
+        weight, blocksize=blocksize, compress_statistics=nested, quant_type=quant_type, quant_storage=storage
+    )
+    tensors = {"a.weight": packed, **{f"a.weight.{key}": value for key, value in state.as_dict(packed=True).items()}}
+    model = write_files(tmp_path / "model", tensors, {"load_in_4bit": True})
+    expected = {"a.weight": dequantize_4bit(packed, state).bfloat16()}
+    torch.testing.assert_close(read_tensors(convert(model)), expected, rtol=0, atol=0)
+    assert resolve_engine_folder(str(model)) == str(convert(model))
+    for missing in tensors:
+        others = {key: tensor for key, tensor in tensors.items() if key != missing}
+        with pytest.raises(ModelError, match="unknown variant"):
+            convert(write_files(tmp_path / missing, others, {"load_in_4bit": True}))
 
 
 def test_partial_blocks_have_their_own_scales_and_other_tensors_keep_their_bytes(

@@ -48,12 +48,12 @@ def test_the_folder_of_a_run_names_its_export(inside: str, tmp_path: Path) -> No
 
 
 def test_a_run_without_an_exported_model_names_the_command(tmp_path: Path) -> None:
-    (tmp_path / "checkpoints").mkdir()
-    with pytest.raises(ModelError, match=f"Export the model of this run: raylm export {tmp_path}$"):
-        locate_model(str(tmp_path))
     (tmp_path / "adapter").mkdir()
     (tmp_path / "adapter" / "adapter_config.json").write_text("{}")
-    with pytest.raises(ModelError, match=f"with the adapter {tmp_path}/adapter\\.$"):
+    with pytest.raises(ModelError, match=f"raylm adapter merge {tmp_path}/adapter "):
+        locate_model(str(tmp_path))
+    (tmp_path / "checkpoints").mkdir()
+    with pytest.raises(ModelError, match=f"Export the model of this run: raylm export {tmp_path}$"):
         locate_model(str(tmp_path))
 
 

@@ -119,7 +119,7 @@ def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model
         assert continue_adapter(load_model(model, CPU, scores=scores), adopted)
         with pytest.raises(ModelError, match=r"is an adapter of a .* model, and the run trains a"):
             continue_adapter(load_model(model, CPU, scores=not scores), adopted)
-    assert load_base_with_adapter(model, tmp_path / "True", num_tokens=0).config.num_labels == 1
+    assert load_base_with_adapter(model, tmp_path / "True").config.num_labels == 1
 
 
 def test_a_reward_model_has_no_output_layer_to_train(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:

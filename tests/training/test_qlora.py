@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
@@ -19,6 +20,7 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.nf4 import quantize_weights, replace_with_nf4_linears
 from raylm.models.structure import get_decoder_blocks
 from raylm.models.tokenizer import load_tokenizer
+from raylm.objectives.build import make_module
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
@@ -100,33 +102,50 @@ def test_a_strategy_that_cannot_run_it_is_refused(tiny_model_dir: Path, tmp_path
         make_config(tiny_model_dir, tmp_path, "training.method=qlora", "training.strategy=deepspeed")
 
 
-def test_a_base_with_4_bit_weights_is_trained_as_it_is_and_exports_an_adapter(
-    tiny_model_dir: Path, tmp_path: Path, write_dataset: Any, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("quant_type", "dtype"), [("nf4", torch.bfloat16), ("fp4", torch.float16)])
+def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
+    quant_type: str,
+    dtype: torch.dtype,
+    tiny_model_dir: Path,
+    tmp_path: Path,
+    write_dataset: Any,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Models whose names end with `-bnb-4bit`."""
-    options = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
-    stored = AutoModelForCausalLM.from_pretrained(tiny_model_dir, quantization_config=options, dtype=torch.float32)
-    stored.save_pretrained(tmp_path / "base")
-    load_tokenizer(str(tiny_model_dir)).save_pretrained(tmp_path / "base")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    base = tmp_path / "base"
+    options = BitsAndBytesConfig(
+        load_in_4bit=True,
+        bnb_4bit_quant_type=quant_type,
+        bnb_4bit_use_double_quant=quant_type == "nf4",
+        llm_int8_skip_modules=["lm_head", "model.layers.1.mlp"],
+    )
+    stored = AutoModelForCausalLM.from_pretrained(tiny_model_dir, quantization_config=options, dtype=dtype)
+    stored.save_pretrained(base, max_shard_size="20KB")
+    load_tokenizer(str(tiny_model_dir)).save_pretrained(base)
     settings = [f"data.train={write_dataset(PAIRS)}", "export.enabled=true", "lora.rank=4", ONE_PASS]
-    with pytest.raises(ModelError, match=r"is quantized \(bitsandbytes\).* training.method=qlora"):
-        check_before_start(
-            resolve(make_config(tmp_path / "base", tmp_path / "lora", "training.method=lora", *settings))
-        )
-    curves = []
-    for name, model in (("stored", tmp_path / "base"), ("new", tiny_model_dir)):
-        config = make_config(model, tmp_path / name, "training.method=qlora", *settings)
-        check_before_start(resolve(config))
-        curves.append([line["train/loss"] for line in run_in_process(config, ROWS)])
-    np.testing.assert_allclose(curves[0], curves[1], rtol=1e-4)
-    assert "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL" in caplog.text
-    assert not (tmp_path / "stored" / "export").exists()
-    run_merge(tmp_path / "stored" / "adapter", tmp_path / "merged", str(tiny_model_dir))
-    probe = json.loads((tmp_path / "stored/adapter/verify.json").read_text())
-    assert probe["written"] == pytest.approx(probe["trained"], abs=1e-4) != probe["base"]
-    assert "another model" not in caplog.text
-    merged, exported = (load_file(tmp_path / name / "model.safetensors") for name in ("merged", "new/export"))
-    assert all(torch.allclose(merged[name], weight, atol=1e-3) for name, weight in exported.items())
+    config = make_config(base, tmp_path / "run", "training.method=qlora", *settings)
+    check_before_start(resolve(config))
+    run_in_process(config, ROWS)
+    run_merge(tmp_path / "run/adapter", tmp_path / "merged", None)
+
+    reference = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32, device_map="cpu")
+    untrained = make_module(load_model(config.model, CPU), config, CPU, "fp32").model
+    assert _measure_logit_error(untrained, reference) < 0.02
+    reference = PeftModel.from_pretrained(reference, tmp_path / "run/adapter")
+    assert reference.active_peft_config.base_model_name_or_path == str(base)
+    assert _measure_logit_error(untrained, reference) > 0.1
+    for folder in (tmp_path / "run/export", tmp_path / "merged"):
+        exported = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+        assert not hasattr(exported.config, "quantization_config")
+        assert _measure_logit_error(exported, reference) < 0.02
+
+
+@torch.no_grad()
+def _measure_logit_error(model: torch.nn.Module, reference: torch.nn.Module) -> float:
+    """Returns the relative error. In training mode, bitsandbytes uses the same kernel on every CPU."""
+    ids = torch.arange(5, 40)[None]
+    expected = reference.train()(ids).logits
+    return float((model(ids).logits - expected).norm() / expected.norm())
 
 
 def test_bases_that_are_quantized_in_another_way_are_refused(

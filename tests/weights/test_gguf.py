@@ -309,16 +309,15 @@ def test_another_tokenizer_gets_the_converters_command(kind: str, tmp_path: Path
     assert convert[2:5] == [str(tmp_path / "model"), "--outfile", str(tmp_path / "a.gguf")]
 
 
-@pytest.mark.parametrize("source", ["my run", "my run/adapter"])
-def test_the_advice_for_an_adapter_leads_to_a_file(source: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+def test_the_advice_for_an_adapter_leads_to_a_file(tiny_model_dir: Path, tmp_path: Path) -> None:
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
 
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(tiny_model_dir), LoraConfig(init_lora_weights=False))
     model.save_pretrained(tmp_path / "my run/adapter")
     with pytest.raises(ModelError, match="an adapter") as raised:
-        raylm.export_gguf(tmp_path / source, tmp_path / "a.gguf")
-    command = raised.value.remedy.partition(": raylm ")[2].replace("UNQUANTIZED_MODEL", str(tiny_model_dir))
+        raylm.export_gguf(tmp_path / "my run/adapter", tmp_path / "a.gguf")
+    command = raised.value.remedy.partition(": raylm ")[2]
     assert main(shlex.split(command)) == 0
     assert raylm.export_gguf(tmp_path / "my run/adapter-merged", tmp_path / "a.gguf").num_bytes > 0
 

@@ -81,7 +81,7 @@ def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: b
 
 def test_rows_that_are_nowhere_are_named(tmp_path: Path) -> None:
     _adapter(tmp_path, tied=True, new=False)
-    with pytest.raises(ModelError, match=r"does not contain the tokens from 287 on, which .*base lacks"):
+    with pytest.raises(ModelError, match=r"no weights in model.embed_tokens for token 287, which .*base also lacks"):
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out", base=str(tmp_path / "base"))
     assert not (tmp_path / "out").exists()
 
@@ -167,6 +167,37 @@ def test_embeddings_that_were_resized_for_the_adapter_merge(tmp_path: Path, tiny
     raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
     torch.testing.assert_close(_logits(merged, 319), _logits(live, 319), rtol=1e-4, atol=1e-4)
+
+
+def _save_with_pad_token(folder: Path, target: str, *, tied: bool, size: int = 288, **tokens: str) -> torch.nn.Module:
+    """Adds a pad token to a base with 287 tokens, and saves an adapter with plain PEFT. Returns the adapted model."""
+    import peft
+
+    model = AutoModelForCausalLM.from_pretrained(build_tiny_model(folder / "base", tie_word_embeddings=tied))
+    tokenizer = build_tokenizer()
+    tokenizer.add_special_tokens({"pad_token": "[PAD]", **tokens})
+    model.resize_token_embeddings(size)
+    live = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules=[target], init_lora_weights=False))
+    live.save_pretrained(folder / "adapter")
+    tokenizer.save_pretrained(folder / "adapter")
+    return live
+
+
+@pytest.mark.parametrize(
+    ("target", "tied", "size"), [("lm_head", False, 288), ("lm_head", True, 320), ("embed_tokens", False, 320)]
+)
+def test_an_adapter_with_an_added_pad_token_merges(tmp_path: Path, target: str, tied: bool, size: int) -> None:
+    live = _save_with_pad_token(tmp_path, target, tied=tied, size=size)
+    raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(_logits(merged, 286), _logits(live, 286), rtol=1e-4, atol=1e-3)
+    assert AutoTokenizer.from_pretrained(tmp_path / "out").pad_token_id == 287
+
+
+def test_a_pad_token_that_also_ends_turns_needs_its_embedding(tmp_path: Path) -> None:
+    _save_with_pad_token(tmp_path, "lm_head", tied=False, eos_token="[PAD]")
+    with pytest.raises(ModelError, match=r"no weights in model\.embed_tokens for token 287"):
+        raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
 
 
 @pytest.mark.parametrize("prefix", ["_orig_mod.", "language_model."])

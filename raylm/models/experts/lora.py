@@ -29,7 +29,7 @@ def find_expert_adapters(model: nn.Module) -> list["ParamWrapper"]:
     return [layer for layer in layers if layer.get_base_layer() in experts and layer.num_experts > 1]
 
 
-def find_weight_adapters(model: nn.Module) -> dict[str, "ParamWrapper"]:
+def _find_weight_adapters(model: nn.Module) -> dict[str, "ParamWrapper"]:
     """Returns by name the layers of PEFT that adapt the weight of a linear module as a parameter (lora/targets.py)."""
     layers = _find_parameter_adapters(model)
     return {name: layer for name, layer in layers.items() if type(layer.base_layer) is nn.Linear}
@@ -42,14 +42,14 @@ def use_low_rank_products(model: nn.Module) -> None:
         layer.forward = partial(_call_experts, layer)
         layer.lora_A[_ADAPTER].forward = partial(_multiply_a, layer.lora_A[_ADAPTER])
         layer.lora_B[_ADAPTER].forward = partial(_multiply_b, layer.lora_B[_ADAPTER])
-    for layer in find_weight_adapters(model).values():
+    for layer in _find_weight_adapters(model).values():
         layer.forward = partial(_call_linear, layer)
 
 
 def list_other_parameter_adapters(model: nn.Module) -> list[str]:
     """Returns the names of the adapters on parameters that keep PEFT's forward pass, such as those on routers. It works
     neither with ZeRO-3 nor with 4-bit weights."""
-    replaced = {*find_expert_adapters(model), *find_weight_adapters(model).values()}
+    replaced = {*find_expert_adapters(model), *_find_weight_adapters(model).values()}
     return [name for name, layer in _find_parameter_adapters(model).items() if layer not in replaced]
 
 

@@ -118,7 +118,7 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
         logger.warning("%s cannot be compared with the files of its base, which this machine does not have.", folder)
         return
     base_folder = base.layout.files[0].parent
-    if base_folder.resolve().is_relative_to(get_user_cache().resolve()):  # of FP8, MXFP4 or GGUF files
+    if base_folder.resolve().is_relative_to(get_user_cache().resolve()):  # of quantized or GGUF files
         logger.info("%s is compared with the converted form of its base, %s.", folder, base_folder)
     written = read_headers(list_weight_files(folder))
     shared = [key for key in base.tensors if key in written]

@@ -95,7 +95,7 @@ class Probe:
     rounding: float = 0.0
     """Root mean square of the change of `written` if the model computes in bf16, in nats."""
     is_quantized: bool = False
-    """Whether these files, or the base of this adapter, are quantized."""
+    """Whether these files are quantized."""
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
     """`digest_template` of the training's chat template."""

@@ -25,7 +25,7 @@ from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
 if TYPE_CHECKING:
     from peft import PeftConfig, PeftModel
-    from transformers import PreTrainedModel
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
 
@@ -120,11 +120,13 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     return peft_model
 
 
-def load_base_with_adapter(config: ModelConfig, folder: Path, *, num_tokens: int) -> "PeftModel":
+def load_base_with_adapter(
+    config: ModelConfig, folder: Path, tokenizer: "PreTrainedTokenizerBase | None" = None
+) -> "PeftModel":
     """Loads a base model in fp32 on the CPU, and an adapter into it. Does not merge them.
 
-    num_tokens: size of the tokenizer in the adapter folder, 0 if it has none. If the adapter was trained with another
-    vocabulary size, the base model is resized.
+    tokenizer: the one in the adapter folder, if any. If the adapter was trained with another vocabulary size, the base
+    model is resized.
 
     Raises ModelError if the adapter lacks the embeddings of new tokens, or belongs to another model.
     """
@@ -132,25 +134,7 @@ def load_base_with_adapter(config: ModelConfig, folder: Path, *, num_tokens: int
     if peft_config.is_prompt_learning:
         raise ModelError(str(folder), f"is of PEFT type {peft_config.peft_type.value}, which changes no weights.")
     model = load_model(config, torch.device("cpu"), scores=peft_config.task_type == "SEQ_CLS")
-    vocab_size = model.get_input_embeddings().weight.shape[0]
-    added = set(range(vocab_size, num_tokens))
-    saved_size = _read_saved_vocab_size(folder, list_embedding_layers(model))
-    if (
-        added
-        and not saved_size
-        and not all(added <= trained for trained in _list_trained_token_ids(peft_config, list_embedding_layers(model)))
-    ):
-        raise ModelError(
-            str(folder),
-            f"was trained with {num_tokens} tokens and does not contain the tokens from {vocab_size} on, which "
-            f"{config.path} lacks.",
-            "Use the extended model as the base.",
-        )
-    new_size = saved_size or max(vocab_size, num_tokens)
-    if new_size != vocab_size:
-        model.resize_token_embeddings(new_size, mean_resizing=False)
-    if added:
-        setattr(model.config, NEW_TOKENS_KEY, [vocab_size, len(added)])
+    _resize_for_adapter(model, folder, peft_config, tokenizer)
     return load_peft_adapter(model, folder, peft_config)
 
 
@@ -189,17 +173,55 @@ def compute_sample_logits(model: "PreTrainedModel | PeftModel") -> torch.Tensor:
     return logits.float()
 
 
-def _read_saved_vocab_size(folder: Path, layers: list[str]) -> int | None:
-    """Returns the vocabulary size if an adapter has the full embedding and output layer, else None."""
+@torch.no_grad()
+def _resize_for_adapter(
+    model: "PreTrainedModel", folder: Path, peft_config: "PeftConfig", tokenizer: "PreTrainedTokenizerBase | None"
+) -> None:
+    """Gives a model an adapter's vocabulary size. Raises ModelError if neither has the weights of a token in use.
+
+    If LoRA targets only the embedding or only the output layer, PEFT doesn't save the other one, even if it has grown.
+    That's harmless for a pad token. It gets the mean of the old rows, so its logit is never the largest.
+    """
+    layers = list_embedding_layers(model)
+    old_size = model.get_input_embeddings().weight.shape[0]
+    saved_sizes = _read_saved_vocab_sizes(model, folder)
+    new_size = max(saved_sizes.values(), default=max(old_size, len(tokenizer or ())))
+    added = set(range(old_size, len(tokenizer) if tokenizer else new_size))
+    needed = added - {tokenizer.pad_token_id} if tokenizer and _has_dedicated_pad_token(tokenizer) else added
+    for layer, trained in zip(layers, _list_trained_token_ids(peft_config, layers), strict=True):
+        if missing := needed - trained - set(range(old_size, saved_sizes.get(layer, 0))):
+            problem = f"has no weights in {layer} for token {min(missing)}, which {model.name_or_path} also lacks."
+            remedy = "Set --base to the resized model it was trained on, or retrain with that layer in modules_to_save."
+            if not tokenizer:
+                remedy += " If it's only a pad token, save the training tokenizer in the adapter's folder."
+            raise ModelError(str(folder), problem, remedy)
+    if new_size != old_size:
+        model.resize_token_embeddings(new_size, mean_resizing=False)
+        for layer in layers:
+            for parameter in model.get_submodule(layer).parameters():
+                parameter[old_size:] = parameter[:old_size].mean(0)
+    if tokenizer and added:
+        setattr(model.config, NEW_TOKENS_KEY, [old_size, len(added)])
+
+
+def _has_dedicated_pad_token(tokenizer: "PreTrainedTokenizerBase") -> bool:
+    """Returns whether there is a pad token with no other role, such as ending a turn."""
+    other_roles = (None, tokenizer.bos_token, tokenizer.eos_token, tokenizer.unk_token)
+    return tokenizer.pad_token not in other_roles and tokenizer.pad_token not in str(tokenizer.chat_template)
+
+
+def _read_saved_vocab_sizes(model: "PreTrainedModel", folder: Path) -> dict[str, int]:
+    """Returns the number of rows for each of `list_embedding_layers` whose full matrix is in an adapter."""
     _, shapes = read_adapter(folder, str(folder))
-    sizes = []
-    for layer in layers:
-        endings = (f"{layer}.weight", f"{layer}.base_layer.weight")
-        matching = [shape for name, shape in shapes.items() if name.endswith(endings)]
-        if not matching:
-            return None
-        sizes.append(matching[0][0])
-    return sizes[0]
+    sizes = {}
+    for layer in list_embedding_layers(model):
+        weight = model.get_submodule(layer).weight
+        tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is weight]
+        endings = (f"{layer}.weight", *(f"{name}.base_layer.weight" for name in tied))
+        for key, shape in shapes.items():
+            if key.endswith(endings):
+                sizes[layer] = shape[0]
+    return sizes
 
 
 def _list_trained_token_ids(peft_config: "PeftConfig", layers: list[str]) -> list[set[int]]:

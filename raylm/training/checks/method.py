@@ -5,15 +5,20 @@ run.py calls the other functions.
 """
 
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.experts.lora import find_expert_adapters, find_weight_adapters
+from raylm.models.experts.lora import find_expert_adapters
 from raylm.models.experts.products import find_experts
 from raylm.models.load import build_meta_model, get_quantization_method
 from raylm.models.lora.apply import check_lora, check_new_tokens
-from raylm.models.nf4 import check_bitsandbytes, check_quantizable, report_unquantized_weights
+from raylm.models.nf4 import (
+    adopt_published_quantization,
+    check_bitsandbytes,
+    check_quantizable,
+    report_unquantized_weights,
+)
 from raylm.models.prepare import prepare_model
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import get_optimizer_spec
@@ -35,7 +40,8 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if method.quantized:
         check_bitsandbytes()
     if quantization_config := getattr(model_config, "quantization_config", None):
-        _check_quantized_base(config, quantization_config)
+        problem = f"is quantized ({get_quantization_method(quantization_config)}) in a format that can't be trained."
+        raise ModelError(config.model.path, problem, "Use the original model.")
     if training.method == "lisa":
         check_lisa(config.lisa, model_config)
     if training.method == "trainable_tokens":
@@ -47,13 +53,14 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if method.adapter:
         check_lora(model, config.lora, vision_tower=training.vision_tower)
         if method.quantized:
+            adopt_published_quantization(model, config.model)
             check_quantizable(model)
             report_unquantized_weights(model)
     adapts_mixture = method.adapter and bool(find_experts(model))
     if has_patterns or adapts_mixture or config.lora.adapter:
         model = prepare_model(model, config)
     if adapts_mixture:
-        _check_expert_adapters(config, model, is_quantized=bool(quantization_config))
+        _check_expert_adapters(config, model)
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
@@ -74,15 +81,8 @@ def check_compiler() -> None:
         ) from None
 
 
-def _check_expert_adapters(config: TrainConfig, model: "PeftModel", *, is_quantized: bool) -> None:
-    """Logs whether LoRA trains the experts of a model. Raises RaylmError if its adapters cannot be trained.
-
-    is_quantized: whether the files have 4-bit linear modules. PEFT would adapt the packed shape of their weights.
-    """
-    if is_quantized and (names := list(find_weight_adapters(model))):
-        problem = f"is quantized, and PEFT cannot adapt its {names[0].removeprefix('base_model.model.')}."
-        remedy = "Use the original model, or list only modules of attention in lora.target_modules."
-        raise ModelError(config.model.path, problem, remedy)
+def _check_expert_adapters(config: TrainConfig, model: "PeftModel") -> None:
+    """Logs whether LoRA trains the experts of a model. Raises RaylmError if its adapters cannot be trained."""
     layers = find_expert_adapters(model)
     if not layers:
         logger.info("The experts get no adapters. lora.expert_rank=auto also trains them.")
@@ -93,18 +93,3 @@ def _check_expert_adapters(config: TrainConfig, model: "PeftModel", *, is_quanti
         raise ConfigError(f"optimizer.name={config.optimizer.name}", problem, remedy)
     rank = layers[0].r[model.active_adapter]
     logger.info("Each expert gets adapters of rank %d. Serve the exported model, not the adapter.", rank)
-
-
-def _check_quantized_base(config: TrainConfig, quantization_config: dict[str, Any]) -> None:
-    """Raises ModelError if a run cannot use a model with quantized files."""
-    path = config.model.path
-    needs_merging = config.rollout or config.evaluation
-    if not quantization_config.get("load_in_4bit") or not config.method.quantized or needs_merging:
-        remedy = "Use the original model. 4-bit weights of bitsandbytes need training.method=qlora, without tasks."
-        raise ModelError(
-            path,
-            f"is quantized ({get_quantization_method(quantization_config)}), which this run does not support.",
-            remedy,
-        )
-    merge = "raylm adapter merge RUN/adapter --base ORIGINAL_MODEL --output FOLDER"
-    logger.warning("%s is quantized, so the run exports only an adapter. To get a merged model: %s", path, merge)

@@ -69,8 +69,7 @@ def run_export(
             return _export_here(config, run, checkpoint, check_digests, is_driver=True)
     exported = _export_on_cluster(config, run, checkpoint, check_digests, node_id)
     if not run.uri:
-        folder = run.export if exported.export_dir else run.adapter
-        wait_for_results(run, lambda: None if folder.is_dir() else "the exported model")
+        wait_for_results(run, lambda: None if run.export.is_dir() else "the exported model")
     return exported
 
 

@@ -1,4 +1,4 @@
-"""Converts the FP8 and MXFP4 models of a run on all nodes at once, before any rank loads a model.
+"""Converts a run's quantized models to bf16 on all nodes at once, before any rank loads a model.
 
 Each node has its own cache, so one can need an hour while another has converted the model in an earlier run. The ranks
 wait in short collectives, because a long one would exceed the timeout of the process group. The check for stuck ranks

@@ -162,10 +162,10 @@ def test_an_adapter_of_a_smaller_model_is_a_warning(tmp_path: Path, caplog: pyte
     names = [f"model.layers.0.self_attn.{name}" for name in ("q_proj", "v_proj")]
     adapter = build_adapter(tmp_path / "adapter", small, seed=1, target_modules=names)
     check_adapter_folder(str(adapter), str(small))
-    load_base_with_adapter(ModelConfig(path=str(small)), adapter, num_tokens=0)
+    load_base_with_adapter(ModelConfig(path=str(small)), adapter)
     assert "smaller model" not in caplog.text
     check_adapter_folder(str(adapter), str(large))
-    load_base_with_adapter(ModelConfig(path=str(large)), adapter, num_tokens=0)
+    load_base_with_adapter(ModelConfig(path=str(large)), adapter)
     assert caplog.text.count("Was it trained on a smaller model?") == 2
 
 
