@@ -113,7 +113,7 @@ def test_exports_have_the_original_experts_also_if_the_base_was_quantized(
     for name, base in (("original", model), ("stored", tmp_path / "base")):
         config = make_config(base, tmp_path / name, *settings)
         curves.append(read_curve(run_in_process(config, Rows())))
-    np.testing.assert_allclose(*curves, rtol=2e-3)
+    np.testing.assert_allclose(*curves, rtol=1e-2)  # the stored base's scales are rounded twice
     stored = read_tensors(model)
     for folder in (tmp_path / "original/export", tmp_path / "stored/export"):
         written = read_tensors(folder)

@@ -94,12 +94,13 @@ def test_4_bit_weights_match_bitsandbytes(
 
     monkeypatch.setattr("raylm.models.dequantize._NUM_BNB_BLOCKS", 4)
     weight = torch.randn(shape, generator=torch.Generator().manual_seed(0))
-    packed, state = quantize_4bit(
-        weight, blocksize=blocksize, compress_statistics=nested, quant_type=quant_type, quant_storage=storage
-    )
+    with torch.compiler.set_stance("force_eager"):  # bitsandbytes would compile a kernel for the odd shape
+        packed, state = quantize_4bit(
+            weight, blocksize=blocksize, compress_statistics=nested, quant_type=quant_type, quant_storage=storage
+        )
+        expected = {"a.weight": dequantize_4bit(packed, state).bfloat16()}
     tensors = {"a.weight": packed, **{f"a.weight.{key}": value for key, value in state.as_dict(packed=True).items()}}
     model = write_files(tmp_path / "model", tensors, {"load_in_4bit": True})
-    expected = {"a.weight": dequantize_4bit(packed, state).bfloat16()}
     torch.testing.assert_close(read_tensors(convert(model)), expected, rtol=0, atol=0)
     assert resolve_engine_folder(str(model)) == str(convert(model))
     for missing in tensors:
