@@ -19,7 +19,7 @@ def add(commands: Commands) -> None:
     """Declares ui."""
     ui = add_command(commands, "ui", _serve_ui, "serve a web page and an API to train, compare runs and chat")
     ui.add_argument("folder", nargs="?", help="folder with the runs (default: runs), or YAML configuration")
-    ui.add_argument("--read-only", action="store_true", help="refuse uploads, and do not start or stop runs")
+    ui.add_argument("--read-only", action="store_true", help="refuse uploads, and start no runs or servers")
     add_overrides(ui, "raylm.config.ui:UiConfig")
 
 

@@ -38,12 +38,13 @@ class UiConfig(BaseConfig):
     folder: AbsolutePath = Field(default="runs", validate_default=True)
     """Folder with the runs. Uploads and new runs are written to it. On a cluster, all nodes must share it."""
     read_only: bool = False
-    """Refuse uploads, and requests that start, stop or resume a run."""
+    """Refuse uploads, and requests that start or stop anything: runs, exports, evaluations and chat servers."""
     models: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
     """Hub ids or folders of the models that may be trained. Default: the models of the recipes, and
     SmolLM2-135M-Instruct."""
     servers: Annotated[tuple[Annotated[str, AfterValidator(_check_server)], ...], BeforeValidator(wrap_in_list)] = ()
-    """URLs of the servers that the chat may use, such as http://127.0.0.1:8000."""
+    """URLs of running servers for the chat, such as http://127.0.0.1:8000. For a run that none of them has, the web UI
+    starts its own."""
     server_key_files: Annotated[tuple[Literal["none"] | AbsolutePath, ...], BeforeValidator(wrap_in_list)] = ()
     """Files with the API keys of `servers`: one for all, or one for each, with `none` for a server without a key.
     Default: the key in the environment variable VLLM_API_KEY, if set."""

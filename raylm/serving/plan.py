@@ -128,7 +128,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
     may_grow: whether the cluster may get more nodes, so that the replicas do not have to fit yet.
     """
     if nodes is None:
-        nodes = _list_serving_nodes()
+        nodes = list_serving_nodes()
     admission = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
@@ -151,7 +151,7 @@ def warn_if_open(admission: AdmissionSettings, host: str) -> None:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
 
 
-def _list_serving_nodes() -> list[Node]:
+def list_serving_nodes() -> list[Node]:
     """Returns the nodes of the connected Ray, else this machine, where a local Ray would start."""
     import ray
 

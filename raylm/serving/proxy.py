@@ -183,7 +183,7 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
     # Ray's default ports would be shared with any other Serve on the machine. The fallback is the Python proxy to which
     # HAProxy forwards requests while no replica runs. With a shared port, the proxy of another server would respond.
     names = ("HAPROXY_METRICS", "HAPROXY_STATS", "FALLBACK_PROXY_HTTP", "FALLBACK_PROXY_GRPC")
-    ports = zip(names, _find_free_ports(len(names), reserved=port), strict=True)
+    ports = zip(names, find_free_ports(len(names), reserved=port), strict=True)
     return environment | {
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
@@ -207,7 +207,7 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
     }
 
 
-def _find_free_ports(count: int, *, reserved: int) -> list[int]:
+def find_free_ports(count: int, *, reserved: int | None = None) -> list[int]:
     """Returns different ports of `_INTERNAL_PORTS`, except `reserved`, that no process listens on now. Raises
     ServingError if there are too few."""
     ports = []

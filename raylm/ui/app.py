@@ -6,6 +6,8 @@ from fastapi.responses import HTMLResponse, Response
 from raylm.config.ui import UiConfig
 from raylm.pages.render import read_chart_library, render, render_document
 from raylm.ui.chat import routes as chat
+from raylm.ui.commands import routes as commands
+from raylm.ui.commands.manager import CommandManager
 from raylm.ui.errors import add_error_handlers
 from raylm.ui.fine_tuning import routes as fine_tuning
 from raylm.ui.new_run import routes as new_run
@@ -29,8 +31,10 @@ def create_app(config: UiConfig) -> FastAPI:
     def send_chart_library() -> Response:
         return Response(read_chart_library(), media_type="text/javascript", headers={"cache-control": "max-age=86400"})
 
-    app.include_router(views.create_router(config))
+    manager = CommandManager(config)
+    app.include_router(commands.create_router(manager))
+    app.include_router(views.create_router(config, manager))
     app.include_router(fine_tuning.create_router(config))
     app.include_router(new_run.create_router(config))
-    app.include_router(chat.create_router(config))
+    app.include_router(chat.create_router(config, manager))
     return app

@@ -1,7 +1,7 @@
 // The token and the navigation of `raylm ui`. The address `#/NAME?QUERY` shows the HTML of `views/NAME?QUERY`.
 //
 // While a view has elements with `data-live` and an id, it is requested again, and those that have changed are replaced.
-// A button with `data-post="PATH"` sends a POST request, and updates the view.
+// A button with `data-post="PATH"` sends a POST request, and updates the view, or opens the one in `data-then`.
 
 const REFRESH_MS = 3000
 const TOKEN_KEY = `raylm.token:${location.pathname}`
@@ -82,9 +82,14 @@ view.addEventListener("click", async event => {
   if (!button) return
   button.disabled = true
   refusal.replaceChildren()
+  const {signal} = visit
+  const {post, then} = button.dataset
   try {
-    await call(button.dataset.post, {method: "POST"})
-    await refresh(visit.signal)
+    await call(post, {method: "POST"})
+    if (signal.aborted) return
+    if (!then) await refresh(signal)
+    else if (then === location.hash) navigate()
+    else location.hash = then
   } catch (error) {
     showError(refusal, error)
     view.prepend(refusal)  // not next to the button, which the next update replaces

@@ -1,18 +1,20 @@
-"""From a file to a chat with the tuned model, with `raylm ui` and Chromium."""
+"""From a spreadsheet's CSV file to a chat with the tuned model, with only `raylm ui` and Chromium."""
 
 import csv
 import re
+import shutil
 from pathlib import Path
 
+import httpx
 import openai
+import psutil
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Page, expect
 
 from tests.e2e.background import run_command
 from tests.ports import free_port
-from tests.serving.servers import replica_process
 from tests.ui.browser import click_point, open_page
-from tests.vllm_programs import VllmPrograms
+from tests.ui.commands.support import find_workers, wait_for_exit
 
 pytestmark = pytest.mark.slow
 
@@ -22,19 +24,25 @@ WAIT_MS = 300_000
 
 
 def write_tickets(path: Path) -> Path:
-    with path.open("w", newline="") as file:
+    """Writes what Excel saves as "CSV UTF-8" in much of Europe: a byte order mark, semicolons and CRLF."""
+    with path.open("w", newline="", encoding="utf-8-sig") as file:
         rows = [[number, f"where is order <b>{number}</b>?", REPLY] for number in range(40)]
-        csv.writer(file).writerows([["ticket_id", "customer_message", "agent_reply"], *rows])
+        csv.writer(file, delimiter=";").writerows([["ticket_id", "customer_message", "agent_reply"], *rows])
     return path
 
 
-def test_from_a_csv_file_to_a_chat_with_the_tuned_model(
-    vllm: VllmPrograms, served_model_dir: Path, tmp_path: Path
-) -> None:
+def click_and_wait(page: Page, button: str, command: str, state: str) -> None:
+    page.locator("#headline").get_by_role("button", name=button).click()
+    card = page.locator(f"#command-{command}")
+    expect(card.get_by_role("progressbar")).to_be_visible(timeout=WAIT_MS)
+    expect(card.locator(".badge")).to_have_text(re.compile(f"{state}|failed"), timeout=WAIT_MS)
+    assert card.locator(".badge").inner_text() == state, card.text_content()
+
+
+def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
-    server_port = free_port()
     ui_command = ["ui", str(runs), f"port={free_port()}", f"token_file={tmp_path}/token"]
-    ui_command += [f"models={served_model_dir}", f"servers=http://127.0.0.1:{server_port}"]
+    ui_command += [f"models={served_model_dir}"]
     with open_page() as page:
         with run_command(*ui_command) as ui:
             token = (tmp_path / "token").read_text().strip()
@@ -63,22 +71,46 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(
             expect(page.get_by_role("dialog")).to_contain_text(re.compile(r"tickets\.csv:\d+"), timeout=WAIT_MS)
             expect(page.get_by_role("dialog").locator("mark").first).to_contain_text(REPLY)
             page.keyboard.press("Escape")
-            page.locator("#headline").get_by_role("link", name="Chat").click()
-            expect(page.locator("main pre").first).to_contain_text(f"raylm serve {runs}/support")
-            with replica_process(vllm, [f"model={runs}/support", "kv_cache_gib=0.1"], tmp_path, port=server_port):
-                page.reload()
-                expect(page.get_by_label("System prompt")).to_have_value(SYSTEM)
-                page.get_by_role("button", name="Sampling").click()
-                page.get_by_label("Temperature").fill("0")
-                page.get_by_label("Message").fill("where is order <b>77</b>?")
-                page.get_by_role("button", name="Send").click()
-                expect(page.get_by_role("log")).to_contain_text(REPLY, timeout=WAIT_MS)
-                expect(page.get_by_role("log")).to_contain_text("<b>77</b>")
-                client = openai.OpenAI(base_url=f"{ui['url']}/v1", api_key=token)
-                (job,) = client.fine_tuning.jobs.list()
-                messages = [
-                    {"role": "system", "content": SYSTEM},
-                    {"role": "user", "content": "where is order <b>5</b>?"},
-                ]
-                response = client.chat.completions.create(model=job.fine_tuned_model, messages=messages, temperature=0)
-                assert response.choices[0].message.content.strip() == REPLY
+
+            shutil.rmtree(runs / "support" / "export")  # like a stopped run, it now has only checkpoints
+            click_and_wait(page, "Export", "export", "done")
+            click_and_wait(page, "Evaluate", "evaluate", "done")
+            page.get_by_role("link", name="Evaluation results").click()
+            page.get_by_text("perplexity").first.wait_for()
+            page.go_back()
+
+            click_and_wait(page, "Chat", "serve", "ready")
+            expect(page.get_by_label("Second model")).to_have_value("tiny-llama (base)", timeout=WAIT_MS)
+            expect(page.get_by_label("System prompt", exact=True)).to_have_value(SYSTEM)
+            page.get_by_role("button", name="Sampling").click()
+            page.get_by_label("Temperature").fill("0")
+            page.get_by_label("Max tokens").fill("30")
+            page.get_by_label("Message").fill("where is order <b>77</b>?")
+            page.get_by_role("button", name="Send").click()
+            expect(page.locator(".chat-response[aria-busy=false]")).to_have_count(2, timeout=WAIT_MS)
+            expect(page.get_by_role("alert")).to_have_count(0)
+            tuned, base = page.get_by_role("log").all_inner_texts()
+            assert "<b>77</b>" in tuned
+            assert REPLY in tuned
+            assert REPLY not in base
+            client = openai.OpenAI(base_url=f"{ui['url']}/v1", api_key=token)
+            (job,) = client.fine_tuning.jobs.list()
+            messages = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": "where is order <b>5</b>?"}]
+            response = client.chat.completions.create(model=job.fine_tuned_model, messages=messages, temperature=0)
+            assert response.choices[0].message.content.strip() == REPLY
+
+            (server,) = find_workers(runs)
+            processes = [server, *server.children(recursive=True)]
+            check_key_is_private(server, page)
+            page.goto("about:blank")
+            server.parent().kill()
+            wait_for_exit(processes)
+
+
+def check_key_is_private(server: psutil.Process, page: Page) -> None:
+    log = Path(f"/proc/{server.pid}/fd/1").read_text()
+    url = re.findall(r"ready at (\S+)", log)[-1]
+    assert httpx.get(f"{url}/models", trust_env=False).status_code == 401
+    processes = [server, *server.children()]
+    (key,) = {process.environ().get("VLLM_API_KEY") for process in processes} - {None}
+    assert key not in str([log, page.content(), *(process.cmdline() for process in processes)])

@@ -33,8 +33,10 @@ class ChatModel:
 
     @property
     def adapter(self) -> str | None:
-        """NAME of an adapter BASE:NAME. None for a model."""
-        return self.card.id.removeprefix(f"{self.card.parent}:") if self.card.parent else None
+        """NAME of an adapter BASE:NAME, or its run's name on the web UI's own server. None for a model."""
+        if not self.card.parent:
+            return None
+        return self.server.run_name or self.card.id.removeprefix(f"{self.card.parent}:")
 
     def resembles(self, path: str) -> bool:
         """Returns whether this model has the name of a path or hub id. Its server may store it elsewhere."""
@@ -61,7 +63,7 @@ class ModelCatalog:
         matches = self.list_serving(run) if run else []
         if not matches:
             remedy = " ".join([*self.problems, self._suggest_remedy(name, run)])
-            raise NotFoundError(f"model {name}", "no attached server serves it.", remedy)
+            raise NotFoundError(f"model {name}", "no server has loaded it.", remedy)
         if any(model.server is not matches[0].server for model in matches):
             raise _make_ambiguity_error(name, matches)
         return matches[0]
@@ -115,7 +117,9 @@ class ModelCatalog:
         if run is None and self.models:
             return suggest_name(name, [model.name for model in self.models])
         commands = run.suggest_commands(self.folder) if run else make_commands(["MODEL"], self.folder)
-        return f"Run `{'` and `'.join(commands)}`." if commands else "The run has not exported a model yet."
+        if not commands:
+            return "The run has not exported a model yet."
+        return f"Click Chat on a run's page, or run `{'` and `'.join(commands)}`."
 
 
 async def fetch_catalog(servers: Sequence[ChatServer], folder: Path) -> ModelCatalog:
@@ -132,11 +136,12 @@ async def fetch_catalog(servers: Sequence[ChatServer], folder: Path) -> ModelCat
     listings = await asyncio.gather(*map(list_models, servers))
     # A name stays ambiguous while one of its servers is down. Otherwise, its requests would go to the other one.
     num_servers = Counter(name for server in servers for name in server.known_names)
-    models = [
-        ChatModel(card.id if num_servers[card.id] <= 1 else f"{card.id}@{server.address}", server, card)
-        for server, cards in zip(servers, listings, strict=True)
-        for card in cards
-    ]
+    models = []
+    for server, cards in zip(servers, listings, strict=True):
+        for card in cards:
+            name = server.run_name if server.run_name and card.parent else card.id
+            num_others = num_servers[name] - (name == card.id)
+            models.append(ChatModel(f"{name}@{server.address}" if num_others > 0 else name, server, card))
     return ModelCatalog(folder.resolve(), models, sorted(problems))
 
 

@@ -7,27 +7,44 @@ from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
 from raylm.config.ui import UiConfig
-from raylm.ui.chat.catalog import fetch_catalog
+from raylm.ui.chat.catalog import ModelCatalog, fetch_catalog
 from raylm.ui.chat.request import parse_body
+from raylm.ui.chat.runs import read_chat_run
 from raylm.ui.chat.server import ForwardedResponse, create_servers
 from raylm.ui.chat.view import render_chat
+from raylm.ui.commands.manager import CommandManager
 
 
-def create_router(config: UiConfig) -> APIRouter:
+def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     """Returns the view and the forwarded routes. Raises ConfigError and ServingError for invalid servers or keys."""
     router = APIRouter()
-    servers = create_servers(config)
+    attached = create_servers(config)
     folder = Path(config.folder)
+
+    async def fetch_all_models() -> ModelCatalog:
+        command = commands.get("serve")
+        own = command.connect() if command else None
+        return await fetch_catalog([*attached, own] if own else attached, folder)
+
+    @router.post("/chat/load", include_in_schema=False)
+    async def load_run(run: str) -> None:
+        """Starts a server for a run, unless an attached server already has it."""
+        catalog = await fetch_catalog(attached, folder)
+        chat_run = await asyncio.to_thread(read_chat_run, folder, run)
+        if not (chat_run and catalog.list_serving(chat_run)):
+            await asyncio.to_thread(commands.start, "serve", run)
 
     @router.get("/views/chat", include_in_schema=False)
     async def show_chat(model: str | None = None, second: str | None = None, run: str | None = None) -> HTMLResponse:
-        catalog = await fetch_catalog(servers, folder)
-        return HTMLResponse(await asyncio.to_thread(render_chat, catalog, model=model, second=second, run_name=run))
+        catalog = await fetch_all_models()
+        return HTMLResponse(
+            await asyncio.to_thread(render_chat, catalog, commands, model=model, second=second, run_name=run)
+        )
 
     @router.get("/v1/models")
     async def list_models() -> JSONResponse:
         """Lists the models of all servers. `warnings` has a message for each server whose models are missing."""
-        catalog = await fetch_catalog(servers, folder)
+        catalog = await fetch_all_models()
         cards = [model.card.model_dump(exclude_unset=True) | {"id": model.name} for model in catalog.models]
         return JSONResponse({"object": "list", "data": cards, "warnings": catalog.problems})
 
@@ -35,7 +52,7 @@ def create_router(config: UiConfig) -> APIRouter:
     async def complete_chat(request: Request) -> Response:
         """Forwards a chat request to the server of its model."""
         chat = parse_body(await request.body())
-        catalog = await fetch_catalog(servers, folder)
+        catalog = await fetch_all_models()
         model = await asyncio.to_thread(catalog.find, chat.model)
         chat.model = model.card.id
         body = chat.model_dump_json(exclude_unset=True, by_alias=True)

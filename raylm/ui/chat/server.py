@@ -1,4 +1,4 @@
-"""Requests to one of the operator's servers.
+"""Requests to an attached server, or to the one that the web UI has started.
 
 No header or address of a client's request is used, and neither redirects nor proxies are followed. Each request has its
 own HTTP client, so nothing stays open at shutdown, and closing it aborts the generation. The cost is one connection per
@@ -60,13 +60,15 @@ def create_servers(config: UiConfig) -> list["ChatServer"]:
 class ChatServer:
     """A server with OpenAI's API."""
 
-    def __init__(self, url: str, api_key: str | None) -> None:
+    def __init__(self, url: str, api_key: str | None, *, run_name: str | None = None) -> None:
         """Raises ConfigError for an invalid key."""
         if api_key and not re.fullmatch(r"[!-~]+", api_key):  # the error of httpx would quote the key
             raise ConfigError("server_key_files", f"the key for {url} has spaces, or is not ASCII.", "Check the key.")
         self.url = url.rstrip("/").removesuffix("/v1")
         self.address = self.url.partition("://")[2]
         """The URL without its scheme, which distinguishes models of the same name."""
+        self.run_name = run_name
+        """The run for which the web UI has started this server. None for an attached server."""
         self.known_names: frozenset[str] = frozenset()
         """Names in the last list that the server has sent. They are kept while it does not respond."""
         self._headers = {"content-type": "application/json"}

@@ -1,12 +1,18 @@
-"""The view `#/chat`: the chat of raylm/pages with the models of all servers, or the commands that start a server."""
+"""The view `#/chat`: the chat of raylm/pages with the models of all servers, or a way to start a server."""
+
+from functools import partial
 
 from pydantic import BaseModel
 
 from raylm.errors import RaylmError
 from raylm.pages.render import render
+from raylm.runs.run_dir import RunDir
 from raylm.ui.chat.catalog import ChatModel, ModelCatalog
-from raylm.ui.chat.runs import make_commands, read_chat_run
+from raylm.ui.chat.runs import ChatRun, make_commands, read_chat_run
+from raylm.ui.commands.manager import CommandManager
+from raylm.ui.commands.spec import read_export_time
 from raylm.ui.folder import NotFoundError
+from raylm.ui.views.catalog import Catalog
 
 _TEMPLATE = "ui/chat/view.html.jinja"
 
@@ -30,11 +36,17 @@ class ChatChoices(BaseModel):
     is_comparing: bool
 
 
-def render_chat(catalog: ModelCatalog, *, model: str | None, second: str | None, run_name: str | None) -> str:
+def render_chat(
+    catalog: ModelCatalog, commands: CommandManager, *, model: str | None, second: str | None, run_name: str | None
+) -> str:
     """Returns the HTML of the view. Raises NotFoundError for an unknown run.
 
     A model that is not served is never replaced by another one, because the user might not notice.
     """
+    server = commands.get("serve")
+    has_attached_models = any(not each.server.run_name for each in catalog.models)
+    if server and not (run_name or model or has_attached_models) and server.spec.run.path.is_dir():
+        run_name = server.spec.run_name
     first_model = None
     second_model = None
     if run_name:
@@ -43,16 +55,15 @@ def render_chat(catalog: ModelCatalog, *, model: str | None, second: str | None,
             raise NotFoundError(run_name, "is not a run in the folder of the runs.")
         first_model = next(iter(catalog.list_serving(run)), None)
         if first_model is None:
-            return render(_TEMPLATE, catalog=catalog, run_name=run_name, commands=run.suggest_commands(catalog.folder))
+            return _render_without_model(catalog, commands, run)
         second_model = catalog.find_parent(first_model) or catalog.find_base(run)
     if not catalog.models:
-        commands = make_commands(["BASE", f"adapters={catalog.folder}"], catalog.folder)
-        return render(_TEMPLATE, catalog=catalog, commands=commands)
+        return _render_without_model(catalog, commands, None)
     try:
         first_model = catalog.find(model) if model else first_model
         second_model = catalog.find(second) if second else second_model
     except RaylmError as error:
-        return render(_TEMPLATE, catalog=catalog, error=str(error))
+        return render(_TEMPLATE, catalog=catalog, server=server, error=str(error))
     models = _list_choices(catalog, chosen=[first_model, second_model])
     second_models = {choice.id: choice for choice in models}
     if not second and first_model and second_model:
@@ -63,9 +74,24 @@ def render_chat(catalog: ModelCatalog, *, model: str | None, second: str | None,
         first=first_model.name if first_model else None,
         second=second_model.name if second_model else None,
         second_models=list(second_models.values()),
-        is_comparing=bool(second),
+        is_comparing=bool(second or (second_model and second_model.server.run_name)),
     )
-    return render(_TEMPLATE, catalog=catalog, choices=choices)
+    return render(_TEMPLATE, catalog=catalog, server=server, choices=choices)
+
+
+def _render_without_model(catalog: ModelCatalog, commands: CommandManager, run: ChatRun | None) -> str:
+    """Returns the view for a run that isn't served yet, or for an empty catalog."""
+    folder = catalog.folder
+    server = commands.get("serve")
+    run_name = run.path.relative_to(folder).as_posix() if run else None
+    show = partial(render, _TEMPLATE, catalog=catalog, server=server, run_name=run_name, can_start=commands.can_start)
+    if not commands.can_start:
+        lines = run.suggest_commands(folder) if run else make_commands(["BASE", f"adapters={folder}"], folder)
+        return show(shell_commands=lines)
+    if server and server.spec.run_name == run_name:
+        return show(is_loading=True)
+    names = [run_name] if run_name else [name for kind, name in Catalog(folder).walk() if kind == "run"]
+    return show(runs=[name for name in names if read_export_time(RunDir(folder / name)) is not None])
 
 
 def _list_choices(catalog: ModelCatalog, chosen: list[ChatModel | None]) -> list[ModelChoice]:

@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 from raylm.ui.fine_tuning.job_folder import JobFolder, JobHistory
+from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 from raylm.utils.locks import is_locked, lock_file
 
 _POLL_S = 0.5
@@ -37,7 +38,7 @@ def main() -> None:
 
 
 def _wait_for_turn(job: JobFolder) -> None:
-    """Waits until the jobs that were queued earlier have ended, or until this one is asked to stop."""
+    """Waits until earlier jobs have ended and the GPUs are free, or until this one is asked to stop."""
     queued_at = job.read_history().attempt_events[0].time
 
     def is_ahead(other: JobFolder) -> bool:
@@ -49,6 +50,9 @@ def _wait_for_turn(job: JobFolder) -> None:
     for other in job.list_others():
         while is_ahead(other) and not _should_stop(job.read_history()):
             time.sleep(_POLL_S)
+    gpu_lock = job.locate_run(job.read_record()).path.parent / GPU_LOCK
+    while is_locked(gpu_lock) and not _should_stop(job.read_history()):
+        time.sleep(_POLL_S)
 
 
 def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:

@@ -9,6 +9,10 @@ from typing import IO
 from raylm.utils.locks import lock_file
 
 STATE_FOLDER = ".raylm-ui"
+GPU_LOCK = f"{STATE_FOLDER}/gpu.lock"
+"""Locked while a chat server or an evaluation has this machine's GPUs. Jobs stay queued until it's free."""
+EVALUATIONS_FOLDER = "evaluations"
+"""Holds the Evaluate button's results. It isn't hidden, so they're listed like any other evaluation."""
 
 
 def create_id(prefix: str) -> str:

@@ -21,6 +21,7 @@ from raylm.runs.reports.overview import read_overview
 from raylm.runs.reports.run_report import render_run_details
 from raylm.runs.run_dir import MARKER
 from raylm.tuning.run import SWEEP_FILE
+from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.folder import locate
@@ -36,7 +37,7 @@ MAX_SHOWN_ROWS = 100
 RunNames = Annotated[list[str], Query(alias="run")]
 
 
-def create_router(config: UiConfig) -> APIRouter:
+def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     """Returns the routes. They are not coroutines, so FastAPI runs them in threads."""
     router = APIRouter(prefix="/views", default_response_class=HTMLResponse, include_in_schema=False)
     catalog = Catalog(Path(config.folder))
@@ -62,6 +63,7 @@ def create_router(config: UiConfig) -> APIRouter:
         return render(
             "ui/views/runs.html.jinja",
             config=config,
+            commands=commands,
             runs=dict(runs),
             jobs=jobs,
             name_job_state=name_job_state,
@@ -84,6 +86,8 @@ def create_router(config: UiConfig) -> APIRouter:
         return render(
             "ui/views/run.html.jinja",
             name=name,
+            commands=commands,
+            actions=commands.list_actions(path),
             title=path.name if name == "." else name,
             overview=overview,
             log=read_run_log(path, job),

@@ -1,10 +1,13 @@
 """Which server and model a name means."""
 
+import asyncio
 from pathlib import Path
 
 from fastapi.responses import Response
 from fastapi.testclient import TestClient
 
+from raylm.ui.chat.catalog import fetch_catalog
+from raylm.ui.chat.server import ChatServer
 from tests.ui.chat.support import HELLO, ScriptedServer, make_cards, write_run
 
 
@@ -36,7 +39,7 @@ def test_a_name_of_two_servers_needs_the_address(
 def test_a_request_cannot_name_a_server(client: TestClient, second: ScriptedServer) -> None:
     assert ask(client, "small@example.com")[0] == 404
     assert ask(client, f"small@{second.address}")[0] == 404
-    assert ask(client, "smal") == (404, "model smal: no attached server serves it. Did you mean small?")
+    assert ask(client, "smal") == (404, "model smal: no server has loaded it. Did you mean small?")
 
 
 def test_the_name_of_a_run_means_its_adapter_on_its_base_model(
@@ -60,11 +63,20 @@ def test_the_name_of_a_run_means_its_exported_model(client: TestClient, first: S
     assert ask(client, "sft")[0] == 404
 
 
+def test_the_adapter_on_the_web_uis_own_server_is_named_after_its_run(first: ScriptedServer, tmp_path: Path) -> None:
+    write_run(tmp_path / "sweep" / "trial", "org/small")
+    first.cards = make_cards("small (base)", "org/small", "adapter")
+    catalog = asyncio.run(fetch_catalog([ChatServer(first.url, None, run_name="sweep/trial")], tmp_path))
+    model = catalog.find("sweep/trial")
+    assert (model.name, model.card.id) == ("sweep/trial", "small (base):adapter")
+    assert catalog.list_serving(catalog.read_run(model)) == [model]
+
+
 def test_a_run_that_is_not_served_gets_the_command(client: TestClient, first: ScriptedServer, tmp_path: Path) -> None:
     folder = tmp_path / "runs"
     write_run(folder / "sft", "org/medium")
     first.cards = make_cards("small", "org/small", "sft")
     status, message = ask(client, "sft")
     assert status == 404
-    assert f"Run `raylm serve org/medium adapters={folder}` and `raylm ui {folder} servers=http" in message
+    assert f"run `raylm serve org/medium adapters={folder}` and `raylm ui {folder} servers=http" in message
     assert first.bodies == []

@@ -44,15 +44,16 @@ def test_a_run_is_chosen_with_its_system_prompt_and_its_base_model(
     assert read_choices(client, model="polite", second="large") == {**expected, "is_comparing": True}
 
 
-def test_a_model_that_is_not_served_is_not_replaced(client: TestClient, tmp_path: Path) -> None:
+def test_a_model_that_is_not_served_is_not_replaced(first: ScriptedServer, tmp_path: Path) -> None:
     run = write_run(tmp_path / "runs" / "sft", "org/small")
+    client = TestClient(create_app(UiConfig(folder=str(run.parent), servers=(first.url,), read_only=True)))
 
     def show(**query: str) -> str:
         page = client.get("/views/chat", params=query).text
         assert "<chat-panel" not in page
         return page
 
-    assert "model absent: no attached server serves it." in show(model="absent")
+    assert "model absent: no server has loaded it." in show(model="absent")
     assert f">raylm serve org/small adapters={run.parent}<" in show(run="sft")
     shutil.rmtree(run / "adapter")
     assert "sft has not exported a model yet" in show(run="sft")
@@ -61,10 +62,20 @@ def test_a_model_that_is_not_served_is_not_replaced(client: TestClient, tmp_path
     assert f">raylm serve {run}<" in show(run="sft")
 
 
-def test_without_servers_the_view_has_the_commands(tmp_path: Path) -> None:
-    page = TestClient(create_app(UiConfig(folder=str(tmp_path)))).get("/views/chat").text
+def test_without_servers_a_read_only_view_has_the_commands(tmp_path: Path) -> None:
+    page = TestClient(create_app(UiConfig(folder=str(tmp_path), read_only=True))).get("/views/chat").text
     assert f">raylm serve BASE adapters={tmp_path}<" in page
     assert f">raylm ui {tmp_path} servers=http://127.0.0.1:8000<" in page
+
+
+def test_no_server_is_started_for_a_run_that_an_attached_one_has(
+    client: TestClient, first: ScriptedServer, tmp_path: Path
+) -> None:
+    write_run(tmp_path / "runs" / "sft", "org/small")
+    first.cards = make_cards("small", "org/small", "sft")
+    assert client.post("/chat/load?run=sft").status_code == 200
+    assert "Chat server" not in client.get("/views/chat?run=sft").text
+    assert read_choices(client, run="sft")["first"] == "small:sft"
 
 
 def test_no_run_outside_of_the_folder_is_read(client: TestClient, first: ScriptedServer, tmp_path: Path) -> None:

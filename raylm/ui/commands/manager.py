@@ -1,0 +1,97 @@
+"""The commands that a web UI has started: at most one server, one export and one evaluation."""
+
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+
+from raylm.config.ui import UiConfig
+from raylm.errors import RunDirError
+from raylm.evaluation.page import REPORT_DATA_FILE
+from raylm.runs.checkpoints.layout import list_checkpoint_folders
+from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
+from raylm.ui.commands.process import RunCommand
+from raylm.ui.commands.spec import CommandName, build_spec, read_export_time
+from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, GPU_LOCK
+from raylm.utils.locks import is_locked
+
+
+@dataclass(frozen=True, slots=True)
+class RunActions:
+    """What a run's page offers. evaluation: the name of the results for its current export, if there are any."""
+
+    has_export: bool
+    can_export: bool
+    has_validation_set: bool
+    evaluation: str | None
+
+
+class CommandManager:
+    """Starts and stops commands. All methods block, and may be called from any thread."""
+
+    def __init__(self, config: UiConfig) -> None:
+        self._config = config
+        self._folder = Path(config.folder).resolve()
+        self._commands: dict[CommandName, RunCommand] = {}
+        self._lock = threading.RLock()
+        self._is_closed = False
+        self.is_on_cluster = config.cluster_address is not None
+
+    @property
+    def can_start(self) -> bool:
+        """Whether commands may be started."""
+        return not (self._config.read_only or self._is_closed)
+
+    @property
+    def holds_gpu(self) -> bool:
+        """Whether a command has a GPU that a training run may be waiting for."""
+        server = self.get("serve")
+        return is_locked(self._folder / GPU_LOCK) or bool(server and server.is_active and server.report.uses_gpu)
+
+    def get(self, name: CommandName) -> RunCommand | None:
+        """Returns the latest command of a kind, unless it was stopped."""
+        return self._commands.get(name)
+
+    def start(self, name: CommandName, run_name: str) -> None:
+        """Starts a command unless it's already running. A server replaces the previous one. Raises RaylmError."""
+        spec = build_spec(self._config, name, run_name)
+        if name == "export" and is_locked(spec.run.path / MARKER):
+            raise RunDirError(run_name, "is still training.", "Stop it first.")
+        with self._lock:
+            if not self.can_start:
+                raise RunDirError(run_name, f"can't {name} it, because the web UI is read-only or shutting down.")
+            previous = self.get(name)
+            if previous and previous.is_active:
+                if previous.spec == spec and not previous.is_outdated:
+                    return
+                if name != "serve":
+                    problem = f"the web UI can only {name} one run at a time."
+                    raise RunDirError(run_name, problem, f"Wait for {previous.spec.run_name}, then try again.")
+            self.stop(name)
+            self._commands[name] = RunCommand(spec)
+
+    def stop(self, name: CommandName) -> None:
+        """Stops a command, or dismisses its error."""
+        with self._lock:
+            if command := self.get(name):
+                command.stop()
+                del self._commands[name]
+
+    def close(self) -> None:
+        """Stops all commands, and refuses new ones."""
+        with self._lock:
+            self._is_closed = True
+            for name in list(self._commands):
+                self.stop(name)
+
+    def list_actions(self, path: Path) -> RunActions:
+        """Returns what can be done with a run. path: from `locate`."""
+        run = RunDir(path)
+        export_time = read_export_time(run)
+        reports = (self._folder / EVALUATIONS_FOLDER / path.relative_to(self._folder)).glob(f"*/{REPORT_DATA_FILE}")
+        current = [file.parent for file in reports if file.is_file() and file.stat().st_mtime >= (export_time or 0)]
+        return RunActions(
+            has_export=export_time is not None,
+            can_export=bool(list_checkpoint_folders(run.checkpoints)) and not is_locked(path / MARKER),
+            has_validation_set=(path / HELD_OUT_FILE).is_file() or (path / EVAL_SUMMARY_FILE).is_file(),
+            evaluation=current[0].relative_to(self._folder).as_posix() if current else None,
+        )

@@ -1,0 +1,111 @@
+"""The process that serves, exports or evaluates a run: `python -m raylm.ui.commands.worker SPEC REPORT_DESCRIPTOR`."""
+
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from raylm.config.evaluation import EvaluateConfig
+from raylm.errors import ClusterError, RaylmError
+from raylm.runs.progress import show_phases
+from raylm.runs.run_dir import MARKER
+from raylm.serving.processes import clean_up_processes, kill_group_at_exit
+from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec
+from raylm.ui.fine_tuning.job_folder import list_job_folders
+from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER
+from raylm.utils.cluster import count_usable_gpus
+from raylm.utils.display import make_log_formatter
+from raylm.utils.locks import is_locked, lock_file
+
+_GRACE_S = 30
+"""Time to stop cleanly before the process is killed."""
+
+
+def main() -> None:
+    """Runs the command until it finishes or stdin closes."""
+    kill_group_at_exit()
+    threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
+    handler = logging.StreamHandler()
+    handler.setFormatter(make_log_formatter())
+    logging.basicConfig(handlers=[handler])
+    logging.getLogger("raylm").setLevel(logging.INFO)
+    spec = CommandSpec.model_validate_json(sys.argv[1])
+    if spec.cluster_address is None:
+        os.environ.pop("RAY_ADDRESS", None)  # the web UI has already chosen this machine
+    try:
+        with clean_up_processes(), ExitStack() as stack:
+            if spec.name != "export" and spec.cluster_address is None and count_usable_gpus():
+                stack.enter_context(claim_gpus(spec.folder))
+            _COMMANDS[spec.name](spec)
+    except RaylmError as error:
+        _send(CommandReport(error=str(error)))
+        sys.exit(2)
+
+
+@contextmanager
+def claim_gpus(folder: Path) -> Iterator[None]:
+    """Keeps new training jobs queued during the block. Raises ClusterError if this machine's GPUs are taken.
+
+    Without a cluster, each process starts its own Ray, and they would all choose the same GPU.
+    """
+    if is_locked(folder / GPU_LOCK):
+        raise ClusterError("GPU", "is in use by a chat or an evaluation.", "Unload or stop it, then try again.")
+    with lock_file(folder / GPU_LOCK):  # before looking for jobs, so that none can start in between
+        jobs = list_job_folders(folder / STATE_FOLDER / "jobs")
+        runs = [job.read_record().run_name for job in jobs if is_locked(job.lock)]
+        runs += [marker.parent.name for marker in folder.rglob(MARKER) if is_locked(marker)]
+        if runs:
+            raise ClusterError("GPU", f"is in use by the run {runs[0]}.", "Wait for it or stop it, then try again.")
+        yield
+
+
+def _stop_when_stdin_closes() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(_GRACE_S)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _send(report: CommandReport) -> None:
+    os.write(int(sys.argv[2]), f"{report.model_dump_json()}\n".encode())
+
+
+def _serve(spec: CommandSpec) -> None:
+    from raylm.ui.commands.serve import serve_run
+
+    serve_run(spec, _send)
+
+
+def _export(spec: CommandSpec) -> None:
+    from raylm.training.export import export_run
+
+    export_run(spec.run)
+
+
+def _evaluate(spec: CommandSpec) -> None:
+    from raylm.evaluation.run import run_evaluation
+
+    config = EvaluateConfig(
+        model=str(spec.run.path),
+        against=spec.base,
+        output=str(spec.evaluation_folder),
+        overwrite=True,
+        cluster_address=spec.cluster_address,
+    )
+    with show_phases("scoring the validation set"):
+        run_evaluation(config)
+
+
+_COMMANDS: dict[CommandName, Callable[[CommandSpec], None]] = {
+    "serve": _serve,
+    "export": _export,
+    "evaluate": _evaluate,
+}
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,40 @@
+"""When the base model is served next to a run."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from raylm.config.ui import UiConfig
+from raylm.ui.commands.serve import ChatResources, configure_server, list_pairs
+from raylm.ui.commands.spec import build_spec
+from tests.ui.commands.support import write_exported_run
+
+GIB = 2**30
+
+
+@pytest.mark.parametrize(
+    ("has_adapter", "resources", "expected"),
+    [
+        (True, ChatResources(8, 0, 64 * GIB), ["4 CPUs, auto GPUs"]),
+        (True, ChatResources(8, 0, 32 * GIB), []),
+        (True, ChatResources(1, 0, 64 * GIB), []),
+        (True, ChatResources(8, 1, 24 * GIB), ["adapter"]),
+        (True, ChatResources(8, 1, 80 * GIB), ["adapter", "1 CPUs, 0.5 GPUs"]),
+        (False, ChatResources(8, 1, 24 * GIB), []),
+        (False, ChatResources(8, 2, 24 * GIB), ["1 CPUs, 1.0 GPUs"]),
+    ],
+)
+def test_pairs_for_8_gib_of_weights(
+    tmp_path: Path, has_adapter: bool, resources: ChatResources, expected: list[str]
+) -> None:
+    run = write_exported_run(tmp_path / "a", {"model.path": str(tmp_path)})
+    (run / "export" / "model.safetensors").touch()
+    os.truncate(run / "export" / "model.safetensors", 8 * GIB)  # a sparse file
+    if has_adapter:
+        (run / "adapter").mkdir()
+        (run / "adapter" / "adapter_config.json").touch()
+    spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
+    configs = [configure_server(spec, pair) for pair in list_pairs(spec, resources)]
+    layouts = ["adapter" if each.adapter else f"{each.num_cpus} CPUs, {each.num_gpus} GPUs" for each in configs]
+    assert layouts == expected

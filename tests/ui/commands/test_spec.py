@@ -1,0 +1,47 @@
+"""A run's files can't make a command run code, reach a server, or touch other folders."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from raylm.config.ui import UiConfig
+from raylm.errors import RunDirError
+from raylm.ui.commands.spec import CommandName, build_spec
+from raylm.ui.folder import NotFoundError
+from tests.ui.commands.support import write_exported_run
+
+
+@pytest.mark.parametrize("name", ["serve", "export", "evaluate"])
+@pytest.mark.parametrize("value", ["true", "yes", "1", "'on'"])
+def test_a_run_that_trusts_remote_code_is_refused(tmp_path: Path, name: CommandName, value: str) -> None:
+    (write_exported_run(tmp_path / "a") / "config.yaml").write_text(f"model: {{path: a/b, trust_remote_code: {value}}}")
+    with pytest.raises(RunDirError, match="never runs a model's code"):
+        build_spec(UiConfig(folder=str(tmp_path)), name, "a")
+
+
+@pytest.mark.parametrize("base", ["http://evil/v1", "s3://a/b", "--adapter=x", "engine.x=1", "org/$HF_TOKEN", "../a"])
+def test_the_base_is_a_hub_id_or_a_folder(tmp_path: Path, base: str) -> None:
+    settings = {"model": {"path": base, "revision": "--trust-remote-code"}}
+    (write_exported_run(tmp_path / "a") / "config.yaml").write_text(json.dumps(settings))
+    spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
+    assert (spec.base, spec.base_commit) == (None, None)
+
+
+@pytest.mark.parametrize("link", ["a/adapter", "a/export/chat_template.jinja", "a/.export.1/replaced", "evaluations"])
+def test_links_are_refused(tmp_path: Path, link: str) -> None:
+    folder = write_exported_run(tmp_path / "runs" / "a").parent
+    (tmp_path / "home").mkdir()
+    (folder / link).parent.mkdir(exist_ok=True)
+    (folder / link).symlink_to(tmp_path / "home")
+    with pytest.raises(RunDirError, match="is a link"):
+        build_spec(UiConfig(folder=str(folder)), "evaluate", "a")
+
+
+def test_a_name_stays_in_the_folder(tmp_path: Path) -> None:
+    config = UiConfig(folder=str(write_exported_run(tmp_path / "runs" / "$HOME").parent))
+    write_exported_run(tmp_path / "secret")
+    with pytest.raises(NotFoundError):
+        build_spec(config, "serve", "../secret")
+    with pytest.raises(RunDirError, match="read as a variable"):
+        build_spec(config, "serve", "$HOME")
