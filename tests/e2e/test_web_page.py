@@ -1,6 +1,7 @@
 """From a spreadsheet's CSV file to a chat with the tuned model, with only `raylm ui` and Chromium."""
 
 import csv
+import json
 import re
 import shutil
 from pathlib import Path
@@ -29,6 +30,16 @@ def write_tickets(path: Path) -> Path:
         rows = [[number, f"where is order <b>{number}</b>?", REPLY] for number in range(40)]
         csv.writer(file, delimiter=";").writerows([["ticket_id", "customer_message", "agent_reply"], *rows])
     return path
+
+
+def plant_code(run: Path, proof: Path) -> None:
+    """Makes a run ask for its own model classes, which create the file `proof`."""
+    (run / "export" / "evil.py").write_text(f"open({str(proof)!r}, 'w')")
+    classes = {"auto_map": {"AutoConfig": "evil.Config", "AutoModelForCausalLM": "evil.Model"}}
+    model_config = run / "export" / "config.json"
+    model_config.write_text(json.dumps(json.loads(model_config.read_text()) | classes))
+    settings = run / "config.yaml"
+    settings.write_text(settings.read_text().replace(" trust_remote_code: false", " trust_remote_code: true"))
 
 
 def click_and_wait(page: Page, button: str, command: str, state: str) -> None:
@@ -74,6 +85,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
 
             shutil.rmtree(runs / "support" / "export")  # like a stopped run, it now has only checkpoints
             click_and_wait(page, "Export", "export", "done")
+            plant_code(runs / "support", tmp_path / "proof")
             click_and_wait(page, "Evaluate", "evaluate", "done")
             page.get_by_role("link", name="Evaluation results").click()
             page.get_by_text("perplexity").first.wait_for()
@@ -99,6 +111,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
             response = client.chat.completions.create(model=job.fine_tuned_model, messages=messages, temperature=0)
             assert response.choices[0].message.content.strip() == REPLY
 
+            assert not (tmp_path / "proof").exists()
             (server,) = find_workers(runs)
             processes = [server, *server.children(recursive=True)]
             check_key_is_private(server, page)

@@ -20,7 +20,6 @@ class _ChatSettings(BaseModel):
     base: str = Field(validation_alias=AliasPath("model", "path"))
     system: str | None = Field(default=None, validation_alias=AliasPath("data", "system"))
     revision: str | None = Field(default=None, validation_alias=AliasPath("model", "revision"))
-    needs_remote_code: bool = Field(default=False, validation_alias=AliasPath("model", "trust_remote_code"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +30,6 @@ class ChatRun:
     base: str
     system: str | None
     revision: str | None
-    needs_remote_code: bool
 
     def suggest_commands(self, folder: Path) -> list[str]:
         """Returns the commands that serve the run and attach the server, or none if it has exported nothing."""
@@ -62,7 +60,7 @@ def read_chat_run(folder: Path, name: str) -> ChatRun | None:
         system = settings.system or _read_inherited_system(folder, RunDir(path))
     except (NotFoundError, ConfigError, ValidationError, RuntimeError):  # RuntimeError: a loop of links
         return None
-    return ChatRun(path, settings.base, system, settings.revision, settings.needs_remote_code)
+    return ChatRun(path, settings.base, system, settings.revision)
 
 
 def _read_inherited_system(folder: Path, run: RunDir) -> str | None:

@@ -62,9 +62,6 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
         raise NotFoundError(run_name, "is not a run in the folder of the runs.")
     if "$" in str(run.path):
         raise RunDirError(run_name, "has a $ in its path, which would be read as a variable.", "Rename the folder.")
-    if run.needs_remote_code:
-        problem = "was trained with trust_remote_code, and the web UI never runs a model's code."
-        raise RunDirError(run_name, problem, f"If you trust the model, use `raylm {name}` in a terminal.")
     is_local = run.base.startswith("/") and "$" not in run.base and Path(run.base).exists()
     spec = CommandSpec(
         name=name,

@@ -1,4 +1,4 @@
-"""A run's files can't make a command run code, reach a server, or touch other folders."""
+"""A run's files can't make a command reach a server or touch other folders."""
 
 import json
 from pathlib import Path
@@ -7,17 +7,9 @@ import pytest
 
 from raylm.config.ui import UiConfig
 from raylm.errors import RunDirError
-from raylm.ui.commands.spec import CommandName, build_spec
+from raylm.ui.commands.spec import build_spec
 from raylm.ui.folder import NotFoundError
 from tests.ui.commands.support import write_exported_run
-
-
-@pytest.mark.parametrize("name", ["serve", "export", "evaluate"])
-@pytest.mark.parametrize("value", ["true", "yes", "1", "'on'"])
-def test_a_run_that_trusts_remote_code_is_refused(tmp_path: Path, name: CommandName, value: str) -> None:
-    (write_exported_run(tmp_path / "a") / "config.yaml").write_text(f"model: {{path: a/b, trust_remote_code: {value}}}")
-    with pytest.raises(RunDirError, match="never runs a model's code"):
-        build_spec(UiConfig(folder=str(tmp_path)), name, "a")
 
 
 @pytest.mark.parametrize("base", ["http://evil/v1", "s3://a/b", "--adapter=x", "engine.x=1", "org/$HF_TOKEN", "../a"])
