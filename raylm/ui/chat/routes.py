@@ -10,7 +10,7 @@ from raylm.config.ui import UiConfig
 from raylm.ui.chat.catalog import ModelCatalog, fetch_catalog
 from raylm.ui.chat.request import parse_body
 from raylm.ui.chat.runs import read_chat_run
-from raylm.ui.chat.server import ForwardedResponse, create_servers
+from raylm.ui.chat.server import ChatServer, ForwardedResponse, create_servers
 from raylm.ui.chat.view import render_chat
 from raylm.ui.commands.manager import CommandManager
 
@@ -22,9 +22,11 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     folder = Path(config.folder)
 
     async def fetch_all_models() -> ModelCatalog:
-        command = commands.get("serve")
-        own = command.connect() if command else None
-        return await fetch_catalog([*attached, own] if own else attached, folder)
+        servers = list(attached)
+        own = commands.get("serve")
+        if own and own.state == "ready":
+            servers.append(ChatServer(own.report.url, own.api_key, run_name=own.spec.run_name))
+        return await fetch_catalog(servers, folder)
 
     @router.post("/chat/load", include_in_schema=False)
     async def load_run(run: str) -> None:

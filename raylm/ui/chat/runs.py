@@ -19,7 +19,6 @@ class _ChatSettings(BaseModel):
 
     base: str = Field(validation_alias=AliasPath("model", "path"))
     system: str | None = Field(default=None, validation_alias=AliasPath("data", "system"))
-    revision: str | None = Field(default=None, validation_alias=AliasPath("model", "revision"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +28,6 @@ class ChatRun:
     path: Path
     base: str
     system: str | None
-    revision: str | None
 
     def suggest_commands(self, folder: Path) -> list[str]:
         """Returns the commands that serve the run and attach the server, or none if it has exported nothing."""
@@ -60,7 +58,7 @@ def read_chat_run(folder: Path, name: str) -> ChatRun | None:
         system = settings.system or _read_inherited_system(folder, RunDir(path))
     except (NotFoundError, ConfigError, ValidationError, RuntimeError):  # RuntimeError: a loop of links
         return None
-    return ChatRun(path, settings.base, system, settings.revision)
+    return ChatRun(path, settings.base, system)
 
 
 def _read_inherited_system(folder: Path, run: RunDir) -> str | None:

@@ -10,8 +10,8 @@ from raylm.evaluation.page import REPORT_DATA_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
 from raylm.ui.commands.process import RunCommand
-from raylm.ui.commands.spec import CommandName, build_spec, read_export_time
-from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, GPU_LOCK
+from raylm.ui.commands.spec import CommandName, build_spec, locate_evaluation, read_export_time
+from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 from raylm.utils.locks import is_locked
 
 
@@ -87,7 +87,7 @@ class CommandManager:
         """Returns what can be done with a run. path: from `locate`."""
         run = RunDir(path)
         export_time = read_export_time(run)
-        reports = (self._folder / EVALUATIONS_FOLDER / path.relative_to(self._folder)).glob(f"*/{REPORT_DATA_FILE}")
+        reports = locate_evaluation(self._folder, run).glob(f"*/{REPORT_DATA_FILE}")
         current = [file.parent for file in reports if file.is_file() and file.stat().st_mtime >= (export_time or 0)]
         return RunActions(
             has_export=export_time is not None,

@@ -15,7 +15,6 @@ from typing import IO, Literal
 
 from raylm.errors import last_line
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
-from raylm.ui.chat.server import ChatServer
 from raylm.ui.commands.spec import CommandReport, CommandSpec, read_export_time
 
 CommandState = Literal["running", "ready", "stopping", "done", "failed"]
@@ -29,7 +28,7 @@ class RunCommand:
     def __init__(self, spec: CommandSpec) -> None:
         self.spec = spec
         self._export_time = read_export_time(spec.run)
-        self._api_key = secrets.token_urlsafe(32)
+        self.api_key = secrets.token_urlsafe(32)
         self._is_stopping = False
         # Requests may still read these files after the command has stopped, so they close with this object.
         self._log = tempfile.TemporaryFile()  # noqa: SIM115
@@ -40,7 +39,7 @@ class RunCommand:
             stdout=self._log,
             stderr=self._log,
             pass_fds=[self._reports.fileno()],
-            env={**os.environ, KEY_VARIABLE: self._api_key},
+            env={**os.environ, KEY_VARIABLE: self.api_key},
             cwd="/",  # Python and Ray's workers import from the working directory, which could be a run
             start_new_session=True,
         )
@@ -78,7 +77,7 @@ class RunCommand:
     @property
     def log(self) -> str:
         """The end of the command's output."""
-        return _read_tail(self._log, _LOG_BYTES).replace(self._api_key, "***")
+        return _read_tail(self._log, _LOG_BYTES).replace(self.api_key, "***")
 
     @property
     def progress(self) -> str:
@@ -92,12 +91,6 @@ class RunCommand:
         if self._process.returncode == -signal.SIGKILL:
             return "The process was killed, most likely because the machine ran out of memory."
         return self.report.error or f"The process exited with code {self._process.returncode}: {last_line(self.log)}"
-
-    def connect(self) -> ChatServer | None:
-        """Returns a client for the server, or None unless it's ready."""
-        if self.state != "ready":
-            return None
-        return ChatServer(self.report.url, self._api_key, run_name=self.spec.run_name)
 
     def stop(self) -> None:
         """Ends the process, and waits until it has released its memory."""

@@ -3,18 +3,19 @@
 A run may come from anywhere, so its files never supply a command's options. They can only name the base model.
 """
 
+import os
 import re
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel
+from pydantic import AliasPath, BaseModel, Field, ValidationError
 
+from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import RunDirError
-from raylm.runs.run_dir import RunDir
-from raylm.ui.chat.runs import read_chat_run
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, has_no_link
-from raylm.ui.folder import NotFoundError
+from raylm.ui.folder import locate
 
 CommandName = Literal["serve", "export", "evaluate"]
 
@@ -38,11 +39,6 @@ class CommandSpec(BaseModel):
         """The run directory."""
         return RunDir(self.folder / self.run_name)
 
-    @property
-    def evaluation_folder(self) -> Path:
-        """The evaluation's `output`."""
-        return self.folder / EVALUATIONS_FOLDER / self.run_name
-
 
 class CommandReport(BaseModel):
     """A command's error, or the address of a server that is ready."""
@@ -54,27 +50,38 @@ class CommandReport(BaseModel):
     """Why the server doesn't have the base model."""
 
 
+class _StoredBase(BaseModel):
+    path: str = Field(validation_alias=AliasPath("model", "path"))
+    revision: str | None = Field(default=None, validation_alias=AliasPath("model", "revision"))
+
+
 def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpec:
-    """Returns a command for the run that a request names. Raises NotFoundError, or RunDirError if it isn't safe."""
+    """Returns a command for the run that a request names. Raises RaylmError if the run is missing or isn't safe."""
     folder = Path(config.folder).resolve()
-    run = read_chat_run(folder, run_name)
-    if run is None:
-        raise NotFoundError(run_name, "is not a run in the folder of the runs.")
+    run = RunDir(locate(folder, run_name))
     if "$" in str(run.path):
         raise RunDirError(run_name, "has a $ in its path, which would be read as a variable.", "Rename the folder.")
-    is_local = run.base.startswith("/") and "$" not in run.base and Path(run.base).exists()
-    spec = CommandSpec(
+    _check_links(folder, run, name)
+    if name != "export" and read_export_time(run) is None:
+        raise RunDirError(run_name, "has not exported a model yet.", "Click Export on the run's page.")
+    try:
+        base = _StoredBase.model_validate(read_yaml(run.path / CONFIG_FILE))
+    except ValidationError:
+        raise RunDirError(run_name, f"has a {CONFIG_FILE} that names no base model.") from None
+    is_local = base.path.startswith("/") and "$" not in base.path and os.path.exists(base.path)
+    return CommandSpec(
         name=name,
         folder=folder,
         run_name=run.path.relative_to(folder).as_posix(),
-        base=run.base if is_local or _HUB_ID.fullmatch(run.base) else None,
-        base_commit=run.revision if _COMMIT.fullmatch(run.revision or "") else None,
+        base=base.path if is_local or _HUB_ID.fullmatch(base.path) else None,
+        base_commit=base.revision if _COMMIT.fullmatch(base.revision or "") else None,
         cluster_address=config.cluster_address,
     )
-    _check_links(spec)
-    if name != "export" and read_export_time(spec.run) is None:
-        raise RunDirError(run_name, "has not exported a model yet.", "Click Export on the run's page.")
-    return spec
+
+
+def locate_evaluation(folder: Path, run: RunDir) -> Path:
+    """Returns the `output` of a run's evaluation."""
+    return folder / EVALUATIONS_FOLDER / run.path.relative_to(folder)
 
 
 def read_export_time(run: RunDir) -> float | None:
@@ -83,12 +90,13 @@ def read_export_time(run: RunDir) -> float | None:
     return file.stat().st_mtime if file.is_file() else None
 
 
-def _check_links(spec: CommandSpec) -> None:
+def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:
     """Raises RunDirError if a link could make a command read or replace files outside the run."""
     patterns = ("*", "export/**/*", "adapter/**/*", ".*/*")  # hidden folders are left by interrupted exports
-    paths = [path for pattern in patterns for path in spec.run.path.glob(pattern)]
-    if spec.name == "evaluate":
-        paths += [spec.evaluation_folder, *spec.evaluation_folder.rglob("*")]
+    paths = [path for pattern in patterns for path in run.path.glob(pattern)]
+    if name == "evaluate":
+        output = locate_evaluation(folder, run)
+        paths += [output, *output.rglob("*")]
     for path in paths:
-        if path != spec.run.checkpoints and not has_no_link(path, spec.folder):  # checkpoints may be on a larger disk
+        if path != run.checkpoints and not has_no_link(path, folder):  # checkpoints may be on a larger disk
             raise RunDirError(str(path), "is a link, which the web UI doesn't follow.", "Replace it with a copy.")

@@ -15,7 +15,7 @@ from raylm.errors import ClusterError, RaylmError
 from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
-from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec
+from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER
 from raylm.utils.cluster import count_usable_gpus
@@ -93,7 +93,7 @@ def _evaluate(spec: CommandSpec) -> None:
     config = EvaluateConfig(
         model=str(spec.run.path),
         against=spec.base,
-        output=str(spec.evaluation_folder),
+        output=str(locate_evaluation(spec.folder, spec.run)),
         overwrite=True,
         cluster_address=spec.cluster_address,
     )
