@@ -81,9 +81,9 @@ class RunCommand:
 
     @property
     def progress(self) -> str:
-        """The latest progress message."""
+        """The latest progress message, without the terminal's progress bar."""
         messages: list[str] = re.findall(r"^[\d-]+ [\d:]+ INFO (.+)", self.log, re.MULTILINE)
-        return messages[-1] if messages else "starting"
+        return re.sub(r"  (\[[#-]+\] )?", " · ", messages[-1]) if messages else "starting"
 
     @property
     def error(self) -> str:
