@@ -366,7 +366,10 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     if config.rope is not None:
         options["config"] = hf_config
     check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
-    model: PreTrainedModel = _from_pretrained(_get_auto_class(hf_config), config, **options)
+    model, report = _from_pretrained(_get_auto_class(hf_config), config, output_loading_info=True, **options)
+    if missing := set(report["missing_keys"]) & dict(model.named_parameters()).keys():
+        problem = f"has no weights for {min(missing)}, which would be random."
+        raise ModelError(config.path, problem, "Use the original model, or a copy with transformers' weight names.")
     model.generation_config = repair_generation_config(model.generation_config)
     return model
 

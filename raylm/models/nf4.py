@@ -57,9 +57,12 @@ def adopt_published_quantization(model: "PreTrainedModel", config: ModelConfig) 
     if not quantization.get("load_in_4bit"):
         return
     quant_type = quantization.get("bnb_4bit_quant_type", "fp4")
+    skipped = quantization.get("llm_int8_skip_modules") or []
+    # transformers 5 has moved the decoder of vision-language models.
+    skipped += [re.sub(r"^(language_model\.)?model\.layers", "model.language_model.layers", name) for name in skipped]
     for name, module in model.named_modules():
         if isinstance(module, nn.Linear):
-            is_quantized = should_convert_module(name, quantization.get("llm_int8_skip_modules"))
+            is_quantized = should_convert_module(name, skipped)
             setattr(module, _QUANT_TYPE, quant_type if is_quantized else None)
 
 

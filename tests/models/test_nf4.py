@@ -1,5 +1,6 @@
 """NF4 against its papers, written out in numpy."""
 
+import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import GPT2Config
 from transformers.models.auto import AutoModelForCausalLM
 
@@ -14,14 +16,17 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_for_sharding, load_model
 from raylm.models.nf4 import (
+    adopt_published_quantization,
     check_bitsandbytes,
     check_quantizable,
     count_elements,
+    find_quantizable_linears,
     quantize_weights,
     replace_with_nf4_linears,
 )
 from raylm.models.structure import get_decoder_blocks
 from tests.tiny import build_tiny_model
+from tests.vision_models import build_vision_model
 
 CPU = torch.device("cpu")
 # arXiv:2305.14314, appendix E.
@@ -175,3 +180,24 @@ def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     with pytest.raises(ModelError, match=r"pip install -e '\.\[quantization\]'"):
         check_bitsandbytes()
+
+
+def test_weights_under_other_names_are_refused_instead_of_initialized(tmp_path: Path) -> None:
+    """Some 4-bit copies of gpt-oss rename their experts."""
+    file = build_tiny_model(tmp_path) / "model.safetensors"
+    save_file(
+        {name.replace("down_proj", "down_projs.0"): value.clone() for name, value in load_file(file).items()}, file
+    )
+    with pytest.raises(ModelError, match=r"has no weights for model\.layers\.0\.mlp\.down_proj\.weight"):
+        load_model(ModelConfig(path=str(tmp_path)), torch.device("cpu"))
+
+
+def test_skipped_modules_are_found_under_their_names_from_transformers_4(tmp_path: Path) -> None:
+    folder = build_vision_model("gemma3", tmp_path)
+    config = ModelConfig(path=str(folder))
+    model = load_model(config, torch.device("cpu"))
+    quantization = {"load_in_4bit": True, "llm_int8_skip_modules": ["language_model.model.layers.1.mlp"]}
+    (folder / "config.json").write_text(json.dumps({"quantization_config": quantization}))
+    adopt_published_quantization(model, config)
+    first, second = map(find_quantizable_linears, get_decoder_blocks(model)[:2])
+    assert first.keys() - second.keys() == {"mlp.gate_proj", "mlp.up_proj", "mlp.down_proj"}
