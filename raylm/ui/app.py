@@ -34,7 +34,7 @@ def create_app(config: UiConfig) -> FastAPI:
     manager = CommandManager(config)
     app.include_router(commands.create_router(manager))
     app.include_router(views.create_router(config, manager))
-    app.include_router(fine_tuning.create_router(config))
+    app.include_router(fine_tuning.create_router(config, on_resume=manager.stop_export))
     app.include_router(new_run.create_router(config))
     app.include_router(chat.create_router(config, manager))
     return app

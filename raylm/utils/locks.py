@@ -20,18 +20,21 @@ from raylm.errors import RunDirError
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
+_OPEN_FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
 
 
 def lock_file(path: Path, *, wait_s: float = 0.0) -> IO[str]:
     """Locks a file and writes the id of this process into it. Creates the file and its folder if necessary.
 
     Returns the open file; closing it releases the lock. wait_s: maximum time to wait for another process. Raises
-    RunDirError if another process holds the lock, or if the file cannot be written.
+    RunDirError if another process holds the lock, or if the file is a link or cannot be written.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        file = path.open("a+", encoding="utf-8")
+        file = os.fdopen(os.open(path, _OPEN_FLAGS, 0o666), "a+", encoding="utf-8")
     except OSError as error:
+        if os.path.islink(path):
+            raise RunDirError(str(path), "is a link, so locking it would overwrite its target.", "Delete it.") from None
         raise RunDirError(str(path.parent), f"cannot be written: {error.strerror}.", "Choose another folder.") from None
     deadline = time.monotonic() + wait_s
     while True:

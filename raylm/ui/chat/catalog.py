@@ -15,6 +15,7 @@ from raylm.models.folder import derive_model_name
 from raylm.runs.run_dir import RunDir
 from raylm.ui.chat.runs import ChatRun, make_commands, read_chat_run
 from raylm.ui.chat.server import ChatServer, ListedModel
+from raylm.ui.commands.spec import BASE_SUFFIX
 from raylm.ui.folder import NotFoundError
 
 
@@ -40,7 +41,8 @@ class ChatModel:
 
     def resembles(self, path: str) -> bool:
         """Returns whether this model has the name of a path or hub id. Its server may store it elsewhere."""
-        return derive_model_name(path) in (self.card.id, derive_model_name(self.card.root or self.card.id))
+        name = self.card.id.removesuffix(BASE_SUFFIX)
+        return derive_model_name(path) in (name, derive_model_name(self.card.root or self.card.id))
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,9 +29,14 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         return await fetch_catalog(servers, folder)
 
     @router.post("/chat/load", include_in_schema=False)
-    async def load_run(run: str) -> None:
-        """Starts a server for a run, unless an attached server already has it."""
+    async def load_run(run: str, force: bool = False) -> None:
+        """Starts a server for a run, unless an attached server already has it.
+
+        force: start even if an attached server doesn't respond. It may still be loading, on the same GPU.
+        """
         catalog = await fetch_catalog(attached, folder)
+        if catalog.problems and not force:
+            return
         chat_run = await asyncio.to_thread(read_chat_run, folder, run)
         if not (chat_run and catalog.list_serving(chat_run)):
             await asyncio.to_thread(commands.start, "serve", run)

@@ -4,13 +4,17 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
+from pydantic import AliasPath, BaseModel, Field, ValidationError
+
+from raylm.config.load import read_yaml
+from raylm.config.objective import OBJECTIVES, SUPERVISED
 from raylm.config.ui import UiConfig
-from raylm.errors import RunDirError
+from raylm.errors import ConfigError, RunDirError
 from raylm.evaluation.page import REPORT_DATA_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
-from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
+from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
 from raylm.ui.commands.process import RunCommand
-from raylm.ui.commands.spec import CommandName, build_spec, locate_evaluation, read_export_time
+from raylm.ui.commands.spec import CommandName, build_spec, describe_export_lag, locate_evaluation, read_export_time
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 from raylm.utils.locks import is_locked
 
@@ -21,8 +25,13 @@ class RunActions:
 
     has_export: bool
     can_export: bool
-    has_validation_set: bool
+    export_lag: str
+    evaluation_problem: str
     evaluation: str | None
+
+
+class _StoredObjective(BaseModel):
+    name: str = Field(default="sft", validation_alias=AliasPath("objective", "name"))
 
 
 class CommandManager:
@@ -76,6 +85,12 @@ class CommandManager:
                 command.stop()
                 del self._commands[name]
 
+    def stop_export(self, run_name: str) -> None:
+        """Stops the export of a run that has resumed, because training may delete the checkpoint it's reading."""
+        with self._lock:
+            if (export := self.get("export")) and export.spec.run_name == run_name:
+                self.stop("export")
+
     def close(self) -> None:
         """Stops all commands, and refuses new ones."""
         with self._lock:
@@ -92,6 +107,20 @@ class CommandManager:
         return RunActions(
             has_export=export_time is not None,
             can_export=bool(list_checkpoint_folders(run.checkpoints)) and not is_locked(path / MARKER),
-            has_validation_set=(path / HELD_OUT_FILE).is_file() or (path / EVAL_SUMMARY_FILE).is_file(),
+            export_lag=describe_export_lag(run),
+            evaluation_problem=_find_evaluation_problem(path),
             evaluation=current[0].relative_to(self._folder).as_posix() if current else None,
         )
+
+
+def _find_evaluation_problem(path: Path) -> str:
+    """Returns why the Evaluate button can't score a run, or "" if it can."""
+    try:
+        objective = OBJECTIVES[_StoredObjective.model_validate(read_yaml(path / CONFIG_FILE)).name]
+    except (ConfigError, ValidationError, KeyError):
+        return f"This run's {CONFIG_FILE} can't be read"
+    if objective.row_kind != SUPERVISED:
+        return "Only supervised runs can be evaluated here"
+    if not any((path / name).is_file() for name in (HELD_OUT_FILE, EVAL_SUMMARY_FILE)):
+        return "This run has no validation set"
+    return ""

@@ -15,7 +15,8 @@ from typing import IO, Literal
 
 from raylm.errors import last_line
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
-from raylm.ui.commands.spec import CommandReport, CommandSpec, read_export_time
+from raylm.ui.commands.spec import CommandReport, CommandSpec, describe_export_lag, read_export_time
+from raylm.ui.fine_tuning.advice import adapt_for_page
 
 CommandState = Literal["running", "ready", "stopping", "done", "failed"]
 
@@ -69,6 +70,11 @@ class RunCommand:
         return read_export_time(self.spec.run) != self._export_time
 
     @property
+    def export_lag(self) -> str:
+        """A notice if the run has trained past its exported model."""
+        return describe_export_lag(self.spec.run)
+
+    @property
     def report(self) -> CommandReport:
         """The latest report."""
         *lines, _ = _read_tail(self._reports, sys.maxsize).split("\n")
@@ -87,10 +93,12 @@ class RunCommand:
 
     @property
     def error(self) -> str:
-        """Why a failed command has failed."""
+        """Why a failed command has failed. Advice for the command line is only in the log."""
         if self._process.returncode == -signal.SIGKILL:
             return "The process was killed, most likely because the machine ran out of memory."
-        return self.report.error or f"The process exited with code {self._process.returncode}: {last_line(self.log)}"
+        if error := self.report.error:
+            return adapt_for_page(error)
+        return f"The process exited with code {self._process.returncode}: {last_line(self.log)}"
 
     def stop(self) -> None:
         """Ends the process, and waits until it has released its memory."""

@@ -19,7 +19,8 @@ from raylm.models.folder import derive_model_name, has_score_head, is_adapter, r
 from raylm.serving.plan import list_serving_nodes
 from raylm.serving.proxy import find_free_ports
 from raylm.serving.server import run_server
-from raylm.ui.commands.spec import CommandReport, CommandSpec
+from raylm.ui.commands.spec import BASE_SUFFIX, CommandReport, CommandSpec
+from raylm.ui.fine_tuning.advice import adapt_for_page
 from raylm.utils.cluster import connect_to_ray
 from raylm.utils.placement import sum_resource
 
@@ -61,7 +62,7 @@ def serve_run(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> N
                 endpoint = stack.enter_context(run_server(configure_server(spec, pair)))
             except RaylmError as error:
                 logger.warning("can't serve the run with its base model: %s", error)
-                base_problem = str(error)
+                base_problem = adapt_for_page(str(error))
             else:
                 base_problem = ""
                 break
@@ -76,9 +77,8 @@ def list_pairs(spec: CommandSpec, resources: ChatResources) -> list[_Settings]:
     if spec.base is None:
         return []
     run = spec.run
-    # The suffix keeps an attached server's name for the same model unambiguous.
-    base: _Settings = {"model": spec.base, "name": f"{derive_model_name(spec.base)} (base)"}
-    engine: _Settings = {"revision": spec.base_commit} if spec.base_commit else {}
+    base: _Settings = {"model": spec.base, "name": derive_model_name(spec.base) + BASE_SUFFIX}
+    engine: _Settings = {"revision": spec.base_revision} if spec.base_revision else {}
     with_run_template = engine | {"chat_template": str(run.export / "chat_template.jinja")}
     pairs: list[_Settings] = []
     if resources.num_gpus and is_adapter(str(run.adapter)):

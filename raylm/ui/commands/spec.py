@@ -13,14 +13,17 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import RunDirError
+from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
-from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, has_no_link
+from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
 from raylm.ui.folder import locate
 
 CommandName = Literal["serve", "export", "evaluate"]
 
+BASE_SUFFIX = " (base)"
+"""Ends the base model's name, so that an attached server's name for the same model stays unambiguous."""
 _HUB_ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
-_COMMIT = re.compile(r"[0-9a-f]{40}")
+_REVISION = re.compile(r"\w[\w.+-]*(/\w[\w.+-]*)*", re.ASCII)
 
 
 class CommandSpec(BaseModel):
@@ -31,7 +34,7 @@ class CommandSpec(BaseModel):
     run_name: str
     base: str | None
     """Hub id or folder of the base model. None if it's anything else, such as a URL, which would get our API keys."""
-    base_commit: str | None
+    base_revision: str | None
     cluster_address: str | None
 
     @property
@@ -69,12 +72,13 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
     except ValidationError:
         raise RunDirError(run_name, f"has a {CONFIG_FILE} that names no base model.") from None
     is_local = base.path.startswith("/") and "$" not in base.path and os.path.exists(base.path)
+    is_on_hub = _HUB_ID.fullmatch(base.path) and _REVISION.fullmatch(base.revision or "main")
     return CommandSpec(
         name=name,
         folder=folder,
         run_name=run.path.relative_to(folder).as_posix(),
-        base=base.path if is_local or _HUB_ID.fullmatch(base.path) else None,
-        base_commit=base.revision if _COMMIT.fullmatch(base.revision or "") else None,
+        base=base.path if is_local or is_on_hub else None,
+        base_revision=base.revision if is_on_hub else None,
         cluster_address=config.cluster_address,
     )
 
@@ -90,6 +94,15 @@ def read_export_time(run: RunDir) -> float | None:
     return file.stat().st_mtime if file.is_file() else None
 
 
+def describe_export_lag(run: RunDir) -> str:
+    """Returns a notice if a run has trained past its exported model, or "" if it hasn't."""
+    step = run.exported_step.read_bytes() if run.exported_step.is_file() else b""
+    last_step = max(map(parse_checkpoint_step, list_checkpoint_folders(run.checkpoints)), default=0)
+    if not step.isdigit() or int(step) >= last_step:
+        return ""
+    return f"Chat and Evaluate use the model exported at step {int(step):,}. The last checkpoint is step {last_step:,}."
+
+
 def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:
     """Raises RunDirError if a link could make a command read or replace files outside the run."""
     patterns = ("*", "export/**/*", "adapter/**/*", ".*/*")  # hidden folders are left by interrupted exports
@@ -98,5 +111,5 @@ def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:
         output = locate_evaluation(folder, run)
         paths += [output, *output.rglob("*")]
     for path in paths:
-        if path != run.checkpoints and not has_no_link(path, folder):  # checkpoints may be on a larger disk
-            raise RunDirError(str(path), "is a link, which the web UI doesn't follow.", "Replace it with a copy.")
+        if path != run.checkpoints:  # checkpoints may be on a larger disk
+            check_no_link(path, folder)

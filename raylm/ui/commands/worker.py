@@ -17,10 +17,12 @@ from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
 from raylm.ui.fine_tuning.job_folder import list_job_folders
-from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER
+from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link
 from raylm.utils.cluster import count_usable_gpus
 from raylm.utils.display import make_log_formatter
 from raylm.utils.locks import is_locked, lock_file
+
+logger = logging.getLogger(__name__)
 
 _GRACE_S = 30
 """Time to stop cleanly before the process is killed."""
@@ -43,6 +45,7 @@ def main() -> None:
                 stack.enter_context(claim_gpus(spec.folder))
             _COMMANDS[spec.name](spec)
     except RaylmError as error:
+        logger.error("%s", error)
         _send(CommandReport(error=str(error)))
         sys.exit(2)
 
@@ -53,6 +56,7 @@ def claim_gpus(folder: Path) -> Iterator[None]:
 
     Without a cluster, each process starts its own Ray, and they would all choose the same GPU.
     """
+    check_no_link(folder / STATE_FOLDER, folder)
     if is_locked(folder / GPU_LOCK):
         raise ClusterError("GPU", "is in use by a chat or an evaluation.", "Unload or stop it, then try again.")
     with lock_file(folder / GPU_LOCK):  # before looking for jobs, so that none can start in between
@@ -62,6 +66,17 @@ def claim_gpus(folder: Path) -> Iterator[None]:
         if runs:
             raise ClusterError("GPU", f"is in use by the run {runs[0]}.", "Wait for it or stop it, then try again.")
         yield
+
+
+def fetch_base(spec: CommandSpec) -> str | None:
+    """Returns the base model for `against`, which takes no revision: a snapshot's folder if it differs from `main`."""
+    from raylm.models.folder import fetch_model_files
+    from raylm.models.weight_files import download_model
+
+    if spec.base is None or spec.base_revision is None:
+        return spec.base
+    snapshots = {fetch_model_files(["config.json"], spec.base, revision) for revision in ("main", spec.base_revision)}
+    return spec.base if len(snapshots) == 1 else str(download_model(spec.base, spec.base_revision))
 
 
 def _stop_when_stdin_closes() -> None:
@@ -92,7 +107,7 @@ def _evaluate(spec: CommandSpec) -> None:
 
     config = EvaluateConfig(
         model=str(spec.run.path),
-        against=spec.base,
+        against=fetch_base(spec),
         output=str(locate_evaluation(spec.folder, spec.run)),
         overwrite=True,
         cluster_address=spec.cluster_address,

@@ -54,7 +54,7 @@ def _select_sentences(message: str) -> list[str]:
 def _select_clauses(sentence: str) -> str:
     """Returns a sentence with only the alternatives that a job can follow, or "" if there are none."""
     sentence = _OBJECTIVES.sub(lambda names: _select_objectives(names[0]) or names[0], sentence)
-    if _is_possible(sentence):
+    if _is_possible(sentence) or "--trust-remote-code" in sentence:  # only the command line can grant trust
         return sentence
     lead, colon, alternatives = sentence.partition(": ")
     if not colon or not _is_possible(lead + colon):

@@ -1,5 +1,6 @@
 """The routes `/v1/files` and `/v1/fine_tuning/jobs`. Their work blocks, so it runs in threads."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -37,11 +38,11 @@ class _UploadForm(BaseModel):
     purpose: Literal["fine-tune"]
 
 
-def create_router(config: UiConfig) -> APIRouter:
-    """Returns the routes of files and jobs."""
+def create_router(config: UiConfig, *, on_resume: Callable[[str], None]) -> APIRouter:
+    """Returns the routes of files and jobs. on_resume: called with the name of each resumed run."""
     router = APIRouter()
     router.include_router(_create_files_router(config), prefix="/v1/files")
-    router.include_router(_create_jobs_router(config), prefix="/v1/fine_tuning/jobs")
+    router.include_router(_create_jobs_router(config, on_resume), prefix="/v1/fine_tuning/jobs")
     return router
 
 
@@ -80,7 +81,7 @@ def _create_files_router(config: UiConfig) -> APIRouter:
     return router
 
 
-def _create_jobs_router(config: UiConfig) -> APIRouter:
+def _create_jobs_router(config: UiConfig, on_resume: Callable[[str], None]) -> APIRouter:
     router = APIRouter()
 
     @router.post("")
@@ -122,7 +123,9 @@ def _create_jobs_router(config: UiConfig) -> APIRouter:
 
     @router.post("/{job_id}/resume")
     def resume_job(job_id: str) -> JobObject:
-        return describe_job(jobs.resume_job(config, job_id))
+        job = jobs.resume_job(config, job_id)
+        on_resume(job.record.run_name)
+        return describe_job(job)
 
     @router.post("/{job_id}/cancel")
     def cancel_job(job_id: str) -> JobObject:

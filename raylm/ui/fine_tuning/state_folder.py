@@ -6,6 +6,7 @@ import secrets
 from pathlib import Path
 from typing import IO
 
+from raylm.errors import RunDirError
 from raylm.utils.locks import lock_file
 
 STATE_FOLDER = ".raylm-ui"
@@ -30,6 +31,13 @@ def has_no_link(path: Path, folder: Path) -> bool:
     return path.resolve() == folder.resolve() / path.relative_to(folder)
 
 
+def check_no_link(path: Path, folder: Path) -> None:
+    """Raises RunDirError unless `has_no_link` is true."""
+    if not has_no_link(path, folder):
+        raise RunDirError(str(path), "is a link, which the web UI doesn't follow.", "Replace it with a copy.")
+
+
 def lock_state(folder: Path) -> IO[str]:
     """Waits until no other thread or server changes the jobs of a folder. Closing the result releases the lock."""
+    check_no_link(folder / STATE_FOLDER, folder)
     return lock_file(folder / STATE_FOLDER / "lock", wait_s=math.inf)

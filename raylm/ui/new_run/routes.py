@@ -17,7 +17,7 @@ from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RECIPES, get_default_reci
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
 from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
-from raylm.ui.new_run.clone import read_form_values
+from raylm.ui.new_run.clone import DEFAULT_EVAL_RATIO, read_form_values
 from raylm.ui.new_run.first_rows import read_upload_start
 from raylm.ui.new_run.plan import compute_plan
 from raylm.utils.formatting import format_gib
@@ -45,7 +45,7 @@ def create_router(config: UiConfig) -> APIRouter:
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
             original=job.record.run_name if job else None,
-            values=read_form_values(job) if job else {"eval_ratio": 0.1},
+            values=read_form_values(job) if job else {"eval_ratio": DEFAULT_EVAL_RATIO},
         )
 
     @router.get("/rows")

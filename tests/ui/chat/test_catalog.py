@@ -7,6 +7,7 @@ from fastapi.responses import Response
 from fastapi.testclient import TestClient
 
 from raylm.ui.chat.catalog import fetch_catalog
+from raylm.ui.chat.runs import ChatRun
 from raylm.ui.chat.server import ChatServer
 from tests.ui.chat.support import HELLO, ScriptedServer, make_cards, write_run
 
@@ -80,3 +81,10 @@ def test_a_run_that_is_not_served_gets_the_command(client: TestClient, first: Sc
     assert status == 404
     assert f"run `raylm serve org/medium adapters={folder}` and `raylm ui {folder} servers=http" in message
     assert first.bodies == []
+
+
+def test_a_converted_base_is_found_on_the_web_uis_own_server(first: ScriptedServer, tmp_path: Path) -> None:
+    run = ChatRun(write_run(tmp_path / "a", "org/small-bnb-4bit"), "org/small-bnb-4bit", None)
+    first.cards = make_cards("small-bnb-4bit (base)", "/cache/org--small-bnb-4bit-abc-1", "adapter")
+    catalog = asyncio.run(fetch_catalog([ChatServer(first.url, None, run_name="a")], tmp_path))
+    assert [catalog.find_base(run), *catalog.list_serving(run)] == catalog.models

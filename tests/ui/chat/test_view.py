@@ -16,6 +16,7 @@ from raylm.config.ui import UiConfig
 from raylm.ui.app import create_app
 from tests.ui.browser import open_page
 from tests.ui.chat.support import ScriptedServer, make_cards, run_in_thread, write_run
+from tests.ui.commands.support import write_exported_run
 from tests.waiting import wait_until
 
 SYSTEM = "\"><script>alert('Be polite.')</script>"
@@ -76,6 +77,24 @@ def test_no_server_is_started_for_a_run_that_an_attached_one_has(
     assert client.post("/chat/load?run=sft").status_code == 200
     assert "Chat server" not in client.get("/views/chat?run=sft").text
     assert read_choices(client, run="sft")["first"] == "small:sft"
+
+
+def test_chat_waits_for_an_attached_server_and_unload_keeps_the_conversation(
+    client: TestClient, first: ScriptedServer, tmp_path: Path
+) -> None:
+    write_exported_run(tmp_path / "runs" / "a")
+    first.responses["models"] = JSONResponse({"detail": "starting"}, 503)
+    with client:
+        client.post("/chat/load?run=a").raise_for_status()
+        page = client.get("/views/chat?run=a").text
+        assert "Chat server" not in page
+        (load,) = re.findall(r'data-post="([^"]*)"', page)
+        client.post(html.unescape(load)).raise_for_status()
+        page = client.get("/views/chat?model=large").text
+        assert "Chat server" in page
+        assert "data-waiting" not in page
+        client.post("/commands/serve/stop")
+        assert '<div id="command-serve" hidden></div>' in client.get("/views/chat?model=large").text
 
 
 def test_no_run_outside_of_the_folder_is_read(client: TestClient, first: ScriptedServer, tmp_path: Path) -> None:

@@ -6,13 +6,15 @@ import pytest
 from fastapi.testclient import TestClient
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ClusterError
-from raylm.runs.run_dir import MARKER
+from raylm.errors import ClusterError, RunDirError
+from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.ui.app import create_app
 from raylm.ui.commands.worker import claim_gpus
-from raylm.utils.locks import lock_file
+from raylm.ui.fine_tuning.state_folder import lock_state
+from raylm.utils.locks import is_locked, lock_file
 from tests.ui.api import make_chats, open_api
 from tests.ui.commands.support import find_workers, write_exported_run
+from tests.ui.folders import write_job, write_run
 from tests.waiting import wait_until
 
 
@@ -40,7 +42,7 @@ def test_there_is_one_server_and_it_ends_with_the_web_ui(tmp_path: Path) -> None
         first, same, other = servers
         assert first == same != other
         wait_until(lambda: "Try again" in client.get("/views/chat").text, "the server has failed")
-        assert "b: has no chat template." in client.get("/views/chat").text
+        assert client.get("/views/chat").text.count("b: has no chat template.") == 2  # also in the log
         client.post("/chat/load?run=a")
         assert "Unload" in client.get("/views/runs").text
         client.post("/commands/serve/stop")
@@ -68,3 +70,47 @@ def test_a_job_waits_for_the_gpu(tmp_path: Path, tiny_model_dir: Path) -> None:
             api.http.post("/commands/serve/stop")
             assert api.client.fine_tuning.jobs.retrieve(job.id).status == "queued"
         api.wait_for(job.id, "running")
+
+
+@pytest.mark.parametrize("links", [[".raylm-ui"], [".raylm-ui/lock", ".raylm-ui/gpu.lock"]])
+def test_locks_follow_no_links(tmp_path: Path, links: list[str]) -> None:
+    folder = tmp_path / "runs"
+    (tmp_path / ".raylm-ui").mkdir()
+    for link in links:
+        (folder / link).parent.mkdir(parents=True, exist_ok=True)
+        (folder / link).symlink_to(tmp_path / link)
+    for lock in (lock_state, claim_gpus):
+        with pytest.raises(RunDirError, match="is a link"), lock(folder):
+            pass
+    assert list((tmp_path / ".raylm-ui").iterdir()) == []
+
+
+@pytest.mark.parametrize(("objective", "text"), [("sft", "commands/evaluate/start"), ("dpo", "Only supervised runs")])
+def test_evaluate_is_for_supervised_runs(tmp_path: Path, objective: str, text: str) -> None:
+    (write_exported_run(tmp_path / "a", {"objective.name": objective}) / HELD_OUT_FILE).touch()
+    assert text in TestClient(create_app(UiConfig(folder=str(tmp_path)))).get("/views/run?name=a").text
+
+
+def test_the_page_says_if_the_export_is_behind(tmp_path: Path) -> None:
+    run = RunDir(write_run(tmp_path / "a", [1.0], last_phase="stopped"))
+    (run.path / "checkpoints" / "step-00000500").mkdir(parents=True)
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+    run.exported_step.write_text("10")
+    assert "exported at step 10. The last checkpoint is step 500." in client.get("/views/run?name=a").text
+    run.exported_step.write_text("500")
+    assert "exported at step" not in client.get("/views/run?name=a").text
+
+
+@pytest.mark.integration
+def test_resuming_stops_the_export(tmp_path: Path) -> None:
+    write_run(tmp_path / "mine", [1.0], last_phase="stopped")
+    job = write_job(tmp_path)
+    job.yaml.write_text((tmp_path / "mine" / "config.yaml").read_text())
+    job.append("paused")
+    route = f"/v1/fine_tuning/jobs/{job.path.name}"
+    with TestClient(create_app(UiConfig(folder=str(tmp_path)))) as client, claim_gpus(tmp_path):  # keeps the job queued
+        client.post("/commands/export/start?run=mine").raise_for_status()
+        client.post(f"{route}/resume").raise_for_status()
+        client.post(f"{route}/cancel").raise_for_status()
+        wait_until(lambda: not is_locked(job.lock), "the job has ended")
+        assert "commands/export/stop" not in client.get("/views/run?name=mine").text

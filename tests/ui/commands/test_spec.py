@@ -8,16 +8,17 @@ import pytest
 from raylm.config.ui import UiConfig
 from raylm.errors import RunDirError
 from raylm.ui.commands.spec import build_spec
+from raylm.ui.commands.worker import fetch_base
 from raylm.ui.folder import NotFoundError
 from tests.ui.commands.support import write_exported_run
 
 
 @pytest.mark.parametrize("base", ["http://evil/v1", "s3://a/b", "--adapter=x", "engine.x=1", "org/$HF_TOKEN", "../a"])
 def test_the_base_is_a_hub_id_or_a_folder(tmp_path: Path, base: str) -> None:
-    settings = {"model": {"path": base, "revision": "--trust-remote-code"}}
+    settings = {"model": {"path": base, "revision": "v1"}}
     (write_exported_run(tmp_path / "a") / "config.yaml").write_text(json.dumps(settings))
     spec = build_spec(UiConfig(folder=str(tmp_path)), "serve", "a")
-    assert (spec.base, spec.base_commit) == (None, None)
+    assert (spec.base, spec.base_revision) == (None, None)
 
 
 @pytest.mark.parametrize("link", ["a/adapter", "a/export/chat_template.jinja", "a/.export.1/replaced", "evaluations"])
@@ -37,3 +38,20 @@ def test_a_name_stays_in_the_folder(tmp_path: Path) -> None:
         build_spec(config, "serve", "../secret")
     with pytest.raises(RunDirError, match="read as a variable"):
         build_spec(config, "serve", "$HOME")
+
+
+def test_a_run_is_compared_with_its_own_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    repository = tmp_path / "models--org--base"
+    (repository / "refs").mkdir(parents=True)
+    for revision, commit in {"main": "a" * 40, "v1.0": "b" * 40}.items():
+        (repository / "refs" / revision).write_text(commit)
+        snapshot = repository / "snapshots" / commit
+        snapshot.mkdir(parents=True)
+        for name in ("config.json", "tokenizer_config.json", "model.safetensors"):
+            (snapshot / name).write_text("{}")
+    bases = {"a" * 40: "org/base", "v1.0": str(snapshot), "--trust-remote-code": None, "a/../../b": None}
+    run = write_exported_run(tmp_path / "a")
+    for revision, base in bases.items():
+        (run / "config.yaml").write_text(json.dumps({"model": {"path": "org/base", "revision": revision}}))
+        assert fetch_base(build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "a")) == base
