@@ -75,10 +75,14 @@ def _parse_step(text: str) -> int | str:
 def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push or options.quantize
     result: dict[str, Any] = {}
-    if not publishes or options.step or options.dtype or options.trust_remote_code:
+    if not publishes or options.step or options.dtype:
         result = dataclasses.asdict(
             raylm.export(options.model, options.step, dtype=options.dtype, trust_remote_code=options.trust_remote_code)
         )
+    elif options.trust_remote_code:
+        from raylm.weights.source import export_if_outdated
+
+        export_if_outdated(options.model, trust_remote_code=True)
     if options.gguf:
         file, *settings = options.gguf
         result["gguf"] = dataclasses.asdict(

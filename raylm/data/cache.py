@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from raylm.data.sources.readers import PICKLES_PROBLEM, has_pickles
 from raylm.errors import DataError
 from raylm.utils.files import write_atomically
 from raylm.utils.filesystem import as_os_error, format_path, get_scheme, resolve_filesystem
@@ -130,8 +131,13 @@ def encode_table(table: pa.Table) -> bytes:
 
 
 def decode_table(content: bytes) -> pa.Table:
-    """Returns the table of `encode_table`."""
-    return pa.ipc.open_stream(content, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+    """Returns the table of `encode_table`. Raises DataError if reading its values would unpickle them, since someone
+    else's run can name its own cache."""
+    table = pa.ipc.open_stream(content, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+    if has_pickles(table.schema):
+        remedy = "raylm didn't write that file. Set data.cache to another folder, or to false."
+        raise DataError("data.cache", f"contains a file that {PICKLES_PROBLEM}", remedy)
+    return table
 
 
 def _compute_checksum(name: str, content: bytes) -> bytes:

@@ -6,6 +6,7 @@ So this module replaces the `validate` method of each route's body field.
 
 import base64
 import inspect
+import sys
 from collections.abc import Callable
 from functools import partial
 from io import BytesIO
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 _TEMPLATE_VARIABLES = frozenset({"tools", "documents", "add_generation_prompt", "continue_final_message"})
 """Arguments of `apply_chat_template` that it passes on to the template."""
+_IMAGE_FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF")
 
 
 def add_parsed_body_hook(app: "FastAPI", hook: Callable[[BaseModel], None]) -> None:
@@ -54,15 +56,33 @@ def list_tokenizer_arguments(app: "FastAPI") -> frozenset[str]:
     return frozenset(names - _TEMPLATE_VARIABLES)
 
 
+def restrict_image_formats() -> None:
+    """Makes vLLM refuse uncommon image formats in this process. It has no setting for that.
+
+    Their pixels can't be counted up front: Pillow decodes an ICO file on opening it, and ICNS understates its size.
+    """
+    from vllm.multimodal import image
+
+    image.ALLOWED_IMAGE_FORMATS = _IMAGE_FORMATS
+
+
 def count_pixels(encoded_image: str) -> int:
     """Returns the pixel count in a base64 image's header, or 0 if vLLM wouldn't decode it as an image."""
-    from PIL import Image
+    from PIL import Image, PngImagePlugin
     from vllm.multimodal.image import open_image
 
+    class PngHeader(PngImagePlugin.PngImageFile):
+        def _seek(self, frame: int, rewind: bool = False) -> None:
+            """Skips an animation's first frame, which Pillow would allocate before it checks the size."""
+
     try:
-        with open_image(BytesIO(base64.b64decode(encoded_image))) as image:
+        content = base64.b64decode(encoded_image)
+        open_header = PngHeader if content.startswith(b"\x89PNG") else open_image
+        with open_header(BytesIO(content)) as image:
             return int(image.width * image.height)
-    except (OSError, ValueError, Image.DecompressionBombError):
+    except Image.DecompressionBombError:
+        return sys.maxsize
+    except (OSError, SyntaxError, ValueError):
         return 0
 
 

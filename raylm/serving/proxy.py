@@ -4,6 +4,7 @@ HAProxy is enabled by environment variables of the Serve controller. `controller
 which is documented, sets them; proxies and replicas inherit them. The environment of this process does not change.
 """
 
+import asyncio
 import importlib.util
 import itertools
 import logging
@@ -23,7 +24,7 @@ from raylm.serving.status import list_applications
 from raylm.utils.cluster import call_on_nodes, list_other_nodes, uses_local_ray
 from raylm.utils.placement import can_grow, list_nodes
 from raylm.utils.ray_internals import HAPROXY_TEMPLATE_ADDITIONS, find_http_options
-from raylm.utils.urls import LOOPBACK, make_local_url
+from raylm.utils.urls import ALL_INTERFACES, LOOPBACK, make_local_url
 
 logger = logging.getLogger(__name__)
 
@@ -133,6 +134,14 @@ def find_proxy() -> HttpProxy | None:
     if options is None:
         return None
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
+
+
+async def listens_on_all_interfaces() -> bool:
+    """Returns whether the running Serve listens on every network interface, whoever started it."""
+    import ray
+
+    proxy = await asyncio.to_thread(find_proxy) if ray.is_initialized() else None
+    return proxy is not None and proxy.host in ALL_INTERFACES
 
 
 def shut_down_if_empty() -> bool:

@@ -47,7 +47,7 @@ from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
 from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
-from raylm.serving.proxy import make_private
+from raylm.serving.proxy import listens_on_all_interfaces, make_private
 from raylm.serving.request_validation import add_request_validation
 from raylm.serving.status import announce_context_length
 
@@ -133,7 +133,7 @@ class Replica:
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
-        app.middleware_stack = self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack())
+        app.middleware_stack = await self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack())
         vllm_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
@@ -144,14 +144,16 @@ class Replica:
         app.router.lifespan_context = lifespan
         return app
 
-    def _wrap_in_middleware(self, app: App) -> App:
+    async def _wrap_in_middleware(self, app: App) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
         app = UsageMiddleware(app, self._engine, get_served_name(self._args))
         if self._admission is None:
             return app
         if self._admission.access_log:
             open_replica_access_log()
-        return AdmissionMiddleware(app, self._admission, observe=make_request_counter())
+        return AdmissionMiddleware(
+            app, self._admission, observe=make_request_counter(), on_all_interfaces=await listens_on_all_interfaces()
+        )
 
     async def _generate_one_token(self) -> None:
         """Generates one token, so that a model that fails in the forward pass fails before clients send requests."""

@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
-from itertools import islice
+from itertools import accumulate, islice
 
 from pydantic import BaseModel
 
@@ -20,6 +20,8 @@ from raylm.engines.vllm_errors import make_validation_error
 
 MAX_ENTRIES = 2048
 """Maximum number of prompts in a request, as in OpenAI's API, and of completions for all of them together."""
+_MAX_PADDED_PROMPTS = 32  # each becomes as long as the context
+_MAX_TOTAL_DEPTH = 1_000_000
 _MAX_SHARED_MIB = 16
 _MAX_VARIABLES_MIB = 1  # tokenizing takes about 250 bytes per character
 _MAX_PIXELS = 250_000_000  # 1 GB once decoded
@@ -51,9 +53,26 @@ async def check_image_sizes(body: Mapping[str, object]) -> None:
     images = list(islice(_find_inline_media(body), MAX_ENTRIES + 1))
     if len(images) > MAX_ENTRIES:
         raise make_validation_error(f"A request can have at most {MAX_ENTRIES} images. Send fewer.", "image_url")
-    if images and await asyncio.to_thread(lambda: sum(map(count_pixels, images))) > _MAX_PIXELS:
-        message = f"The images have more than {_MAX_PIXELS:,} pixels in total. Send fewer or smaller images."
-        raise make_validation_error(message, "image_url")
+    totals = accumulate(map(count_pixels, images))
+    if images and await asyncio.to_thread(lambda: any(total > _MAX_PIXELS for total in totals)):
+        message = f"An image is too large, or the images have more than {_MAX_PIXELS:,} pixels in total."
+        raise make_validation_error(f"{message} Send fewer or smaller images.", "image_url")
+
+
+def check_nesting(body: Mapping[str, object]) -> None:
+    """Raises vLLM's validation error if a JSON body's tools or template variables have too many deeply nested values.
+    Some templates print them as indented JSON, where each value grows with its depth."""
+    total_depth = 0
+    for name in ("tools", "documents", "chat_template_kwargs"):
+        pending = [(body.get(name), 1)]
+        while pending:
+            value, depth = pending.pop()
+            if not isinstance(value, dict | list):
+                continue
+            total_depth += depth * len(value)
+            if total_depth > _MAX_TOTAL_DEPTH:
+                raise make_validation_error(f"{name} has too many nested values. Flatten or shorten it.", name)
+            pending += ((child, depth + 1) for child in (value.values() if isinstance(value, dict) else value))
 
 
 def get_tool_choice(fields: Mapping[str, object]) -> object:
@@ -88,6 +107,9 @@ def _check_batch(fields: Mapping[str, object], prompt_counts: Mapping[str, int])
             message = f"{name} has {count} entries, and at most {MAX_ENTRIES} are allowed. Send several requests."
             raise make_validation_error(message, name)
     num_prompts = max(prompt_counts.values(), default=1)
+    if fields.get("padding") == "max_length" and num_prompts > _MAX_PADDED_PROMPTS:
+        message = f"At most {_MAX_PADDED_PROMPTS} prompts can be padded. Remove padding, or send several requests."
+        raise make_validation_error(message, "padding")
     n = fields.get("n")
     num_sequences = num_prompts * max(n, 1) if isinstance(n, int) else num_prompts
     if num_sequences > MAX_ENTRIES:

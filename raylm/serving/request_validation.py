@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from pydantic import JsonValue
 
 from raylm.engines.openai_app import add_json_body_hook
-from raylm.engines.request_parsing import add_parsed_body_hook
+from raylm.engines.request_parsing import add_parsed_body_hook, restrict_image_formats
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.serving.middleware.asgi import get_route
-from raylm.serving.request_cost import check_image_sizes, check_request_cost, get_tool_choice
+from raylm.serving.request_cost import check_image_sizes, check_nesting, check_request_cost, get_tool_choice
 
 if TYPE_CHECKING:
     from fastapi import FastAPI, Request
@@ -48,6 +48,7 @@ def add_request_validation(
         allows_auto = supports_auto_tool_choice or only_counts_tokens
         if invalid := check_tools(body, allows_auto):
             raise make_validation_error(invalid.message, invalid.parameter)
+        check_nesting(body)
         await check_image_sizes(body)  # the parsed content parts are iterators, which can only be read once
         remove_media_ids(body)
         # vLLM looks up requests and stored responses by id, so a client must not be able to reuse another client's.
@@ -55,6 +56,7 @@ def add_request_validation(
         if load_adapter is not None:
             await load_adapter(body.get("model"))
 
+    restrict_image_formats()
     add_json_body_hook(app, validate)
     add_parsed_body_hook(app, partial(check_request_cost, tokenizer_arguments=tokenizer_arguments))
 

@@ -6,9 +6,11 @@ models. Serve's `user_config` is not used, because a replica gets no requests wh
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raylm.config.base import BaseConfig
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
@@ -57,6 +59,7 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         plans = [_assemble_plan(deployments, read_serving)]
         if application.status == "DEPLOYING":
             plans.append(_assemble_plan(deployments, partial(_read_target, app_name)))
+        _read_every_field(plans)
         ingress = read_deployment_target(_get_ingress_name(deployments), app_name)
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
@@ -137,6 +140,17 @@ def _assemble_plan(
     names = [model.deployment for model in plan.models if model.deployment in deployments]
     models = [model for name in names for model in read(name).models if model.deployment == name]
     return plan.model_copy(update={"models": tuple(models)})
+
+
+def _read_every_field(value: object) -> None:
+    """Raises AttributeError if another version of raylm pickled a value without one of this version's fields."""
+    if isinstance(value, BaseConfig):
+        value = [getattr(value, name) for name in type(value).model_fields]
+    elif is_dataclass(value):
+        value = [getattr(value, field.name) for field in fields(value)]
+    if isinstance(value, list | tuple):
+        for part in value:
+            _read_every_field(part)
 
 
 def _read_target(app_name: str, deployment: str) -> ServePlan:

@@ -135,13 +135,24 @@ def _find_omitted(old: BaseConfig, new: BaseConfig, fields: Collection[str]) -> 
             for key, inner in _find_omitted(getattr(old, name), successor, value):
                 yield f"{name}.{key}", inner
         elif isinstance(successor, dict):
-            omitted = [key for key in value if key not in successor]
+            given = new.model_dump(mode="json", include={name})[name]
+            merged = _fill_omitted(value, given)
+            omitted = [key for key in value if key not in given or merged[key] != given[key]]
             if any("." in key for key in omitted):  # an override would split a key such as ray.io/market-type
-                yield name, value | successor
+                yield name, merged
             else:
-                yield from ((f"{name}.{key}", value[key]) for key in omitted)
+                yield from ((f"{name}.{key}", merged[key]) for key in omitted)
         elif name not in new.model_fields_set:
             yield name, value
+
+
+def _fill_omitted(old: dict[str, object], new: dict[str, object]) -> dict[str, object]:
+    """Returns `new` plus the keys that only `old` has, at any depth."""
+    merged = old | new
+    for key, value in new.items():
+        if isinstance(value, dict) and isinstance(previous := old.get(key), dict):
+            merged[key] = _fill_omitted(previous, value)
+    return merged
 
 
 def _describe_loss(subject: str, key: str, value: object, entry: str = "", *, setting: str = "") -> _UpgradeLoss:

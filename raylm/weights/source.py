@@ -40,6 +40,19 @@ def resolve_source_folder(model: str) -> Path:
     return _fetch_folder(_locate_source(model))
 
 
+def export_if_outdated(model: str, *, trust_remote_code: bool = False) -> None:
+    """Exports a run that has a newer checkpoint than its exported model. Does nothing for other models."""
+    store = open_model_uri(model) if get_scheme(model) else parse_path(model)
+    exported = store / "export/config.json"
+    newest = find_newest_checkpoint(store / "checkpoints")
+    if newest and (not exported.is_file() or read_modified_time(exported) < read_modified_time(newest / META_FILE)):
+        from raylm.training.export import export_run
+
+        logger.info("exporting the model of %s", store)
+        with open_existing_run(model) as run:
+            export_run(run, trust_remote_code=trust_remote_code)
+
+
 def _fetch_folder(location: ModelLocation) -> Path:
     if location.kind != "hub":
         return Path(resolve_local_model(location.path))
@@ -49,15 +62,7 @@ def _fetch_folder(location: ModelLocation) -> Path:
 
 
 def _locate_source(model: str) -> ModelLocation:
-    store = open_model_uri(model) if get_scheme(model) else parse_path(model)
-    exported = store / "export/config.json"
-    newest = find_newest_checkpoint(store / "checkpoints")
-    if newest and (not exported.is_file() or read_modified_time(exported) < read_modified_time(newest / META_FILE)):
-        from raylm.training.export import export_run
-
-        logger.info("exporting the model of %s", store)
-        with open_existing_run(model) as run:
-            export_run(run)
+    export_if_outdated(model)
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
         raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")

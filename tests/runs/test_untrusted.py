@@ -16,9 +16,10 @@ from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
+from raylm.data.cache import decode_table, encode_table
 from raylm.data.schema import RowProblem
 from raylm.data.templates.resolve import load_chat_template
-from raylm.errors import RunDirError
+from raylm.errors import DataError, RunDirError
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.reports.explain import _iterate_rollout_rows
 from raylm.runs.reports.run_report import write_run_report
@@ -159,3 +160,28 @@ def test_a_run_cannot_put_environment_variables_into_a_url(
     for command in ("explain", "export", "evaluate"):
         assert main([command, str(copy)]) == 2
         assert "can't use environment variables" in capsys.readouterr().err
+
+
+def test_cached_tables_are_not_unpickled() -> None:
+    column = ray.data.extensions.ArrowPythonObjectArray.from_objects([object()])
+    with pytest.raises(DataError, match="pickled"):
+        decode_table(encode_table(pa.table({"index": column})))
+    plain = pa.table({"index": column.storage, "text": ["ray.data.arrow_pickled_object"]})
+    assert decode_table(encode_table(plain)) == plain
+
+
+def test_allowing_code_does_not_replace_the_export_to_publish(
+    run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The invalid repository name stops the command just before the upload."""
+    copy = shutil.copytree(run, tmp_path / "run")
+    exported = copy / "export/config.json"
+    written_ns = exported.stat().st_mtime_ns
+    words = ["export", str(copy), "--push", "not a name", "--trust-remote-code"]
+    main(words)
+    assert "cannot upload" in capsys.readouterr().err
+    assert exported.stat().st_mtime_ns == written_ns
+    shutil.rmtree(exported.parent)
+    main(words)
+    assert "cannot upload" in capsys.readouterr().err
+    assert exported.is_file()

@@ -84,11 +84,12 @@ def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def port(ray_cluster: Any, begun: Path) -> Iterator[int]:
+def port(ray_cluster: Any, begun: Path, request: pytest.FixtureRequest) -> Iterator[int]:
     """Of a Serve with both shapes: the gateway at /, a replica without one at /direct."""
     from ray import serve
 
-    config = load_config(ServeConfig, {"model": "m", "port": free_port(), "proxy": "haproxy"})
+    host = getattr(request, "param", "127.0.0.1")
+    config = load_config(ServeConfig, {"model": "m", "host": host, "port": free_port(), "proxy": "haproxy"})
     reporting, engine, direct = classes(begun)
     options: dict[str, Any] = {
         "ray_actor_options": {"num_cpus": 0},
@@ -143,3 +144,9 @@ def test_a_server_without_a_key_refuses_a_rebound_name(port: int, path: str) -> 
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60) as client:
         assert client.get(path, headers={"host": "evil.example", "x-forwarded-host": "localhost"}).status_code == 403
         assert client.get(path).status_code == 200
+
+
+@pytest.mark.parametrize("port", ["0.0.0.0"], indirect=True)
+def test_a_server_on_all_interfaces_accepts_any_name(port: int) -> None:
+    response = httpx.get(f"http://127.0.0.1:{port}", headers={"host": "gpu1.corp"}, trust_env=False, timeout=60)
+    assert response.status_code == 200

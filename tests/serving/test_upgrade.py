@@ -14,7 +14,7 @@ from raylm.config.serving import ServeConfig, load_serve_config
 from raylm.errors import ServingError
 from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.running_plan import _add_key_from_environment
+from raylm.serving.running_plan import _add_key_from_environment, _read_every_field
 from raylm.serving.upgrade import check_upgrade
 from raylm.utils.placement import Node
 from raylm.utils.ray_internals import describe_deployment
@@ -87,6 +87,8 @@ def read_advice(message: str, verb: str) -> str:
         ),
         ("a speculation.method=draft_model speculation.model=b", "a speculation.method=ngram", "speculation.model, "),
         ("a engine.seed=1 engine.max_num_seqs=4", "a engine.seed=2", "engine.max_num_seqs"),
+        ("a allowed_hosts=llm.example", "a", "allowed_hosts"),
+        ("a 'engine.hf_overrides={a: {b: 1, c: 0}}'", "a 'engine.hf_overrides={a: {b: 2}}'", "engine.hf_overrides"),
         ("a engine.seed=1 log_prompts=true gateway=always", "a drop_settings=engine", "log_prompts"),
         ({"models": [{"model": "a"}, {"model": "b", "adapters": "root"}]}, "b name=a", "the model b"),
     ],
@@ -202,3 +204,21 @@ def test_each_model_behind_a_gateway_keeps_its_own_adapters() -> None:
 
 def test_new_replicas_start_first_on_every_ray_that_supports_it() -> None:
     assert bool(make_surge_options()) == (Version(ray.__version__) >= Version("2.60"))
+
+
+def test_keeping_a_nested_setting_does_not_undo_a_change_next_to_it() -> None:
+    running = plan_of("a 'engine.limit_mm_per_prompt={image: 1, video: 0}'")
+    command = "a 'engine.limit_mm_per_prompt={image: 2}'"
+    kept = plan_of(f"{command} {read_advice(refuse(running, command), 'keep')}")
+    assert kept.config.engine["limit_mm_per_prompt"] == {"image": 2, "video": 0}
+    upgrade(running, "a 'engine.limit_mm_per_prompt={image: 2, video: 1, audio: 0}'")
+
+
+@pytest.mark.parametrize("field", ["requested", "allowed_hosts", "drop_settings"])
+def test_a_plan_from_a_version_with_fewer_fields_is_unreadable(field: str) -> None:
+    plan = plan_of(f"a {EVERYTHING}")
+    _read_every_field([plan])
+    owners = {"requested": plan.models[0], "allowed_hosts": plan.admission, "drop_settings": plan.config}
+    object.__delattr__(owners[field], field)
+    with pytest.raises(AttributeError, match=field):
+        _read_every_field([plan])

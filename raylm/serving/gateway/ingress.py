@@ -40,6 +40,7 @@ from raylm.serving.middleware.asgi import (
 )
 from raylm.serving.middleware.metrics import make_request_counter
 from raylm.serving.plan import ServePlan
+from raylm.serving.proxy import listens_on_all_interfaces
 from raylm.utils.formatting import join_names
 from raylm.utils.ttl_cache import TtlCache
 
@@ -107,7 +108,12 @@ class Gateway:
         """Returns the gateway's app behind admission control."""
         if self._admission.access_log:
             open_replica_access_log()
-        return AdmissionMiddleware(self._app, self._admission, observe=make_request_counter())
+        return AdmissionMiddleware(
+            self._app,
+            self._admission,
+            observe=make_request_counter(),
+            on_all_interfaces=await listens_on_all_interfaces(),
+        )
 
 
 async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:

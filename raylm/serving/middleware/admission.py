@@ -73,6 +73,7 @@ class AdmissionMiddleware:
 
     clock: returns the seconds of a monotonic clock.
     observe: called after each request, including refused ones, with its fields in the access log.
+    on_all_interfaces: turns off the `Host` check, because HAProxy then forwards remote requests over loopback too.
     """
 
     def __init__(
@@ -82,11 +83,13 @@ class AdmissionMiddleware:
         *,
         clock: Callable[[], float] = time.monotonic,
         observe: Callable[[Mapping[str, Any]], None] = lambda _: None,
+        on_all_interfaces: bool = False,
     ) -> None:
         self._app = app
         self._settings = settings
         self._clock = clock
         self._observe = observe
+        self._on_all_interfaces = on_all_interfaces
         limits = settings.limits
         self._limits = limits
         self._queue = RequestQueue(limits.max_concurrent, limits.max_waiting) if limits.max_concurrent else None
@@ -186,7 +189,7 @@ class AdmissionMiddleware:
 
     def _describe_host_problem(self, scope: Scope) -> str | None:
         """Returns why the request's `Host` is refused, or None. A key already keeps other websites out."""
-        if self._settings.keys or not arrived_on_loopback(scope):
+        if self._settings.keys or self._on_all_interfaces or not arrived_on_loopback(scope):
             return None
         return describe_host_problem(Headers(scope=scope), self._settings.allowed_hosts, any_interface=True)
 

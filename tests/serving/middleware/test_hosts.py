@@ -36,3 +36,9 @@ def test_any_name_works_with_a_key_or_on_another_interface() -> None:
     client = connect(AdmissionSettings(KEYS), "llm.example")
     assert client.get("/v1/models", headers={"authorization": "Bearer al1ce"}).status_code == 200
     assert connect(AdmissionSettings(), "llm.example", "10.0.0.5").get("/v1/models").status_code == 200
+
+
+@pytest.mark.parametrize(("on_all_interfaces", "status"), [(True, 200), (False, 403)])
+def test_a_public_server_accepts_names_that_haproxy_forwards_on_loopback(on_all_interfaces: bool, status: int) -> None:
+    app = AdmissionMiddleware(echo, AdmissionSettings(), on_all_interfaces=on_all_interfaces)
+    assert TestClient(app).get("http://127.0.0.1/v1/models", headers={"host": "gpu1.corp"}).status_code == status

@@ -7,6 +7,7 @@ import asyncio
 import base64
 import json
 import re
+import struct
 from collections.abc import Callable
 from io import BytesIO
 from pathlib import Path
@@ -15,11 +16,11 @@ import httpx
 import pytest
 from fastapi import FastAPI, Response
 from fastapi.routing import APIRoute
-from PIL import Image
+from PIL import Image, PngImagePlugin
 from starlette.testclient import TestClient
 
 from raylm.engines.openai_app import remove_unsafe_routes
-from raylm.engines.request_parsing import list_tokenizer_arguments
+from raylm.engines.request_parsing import count_pixels, list_tokenizer_arguments
 from raylm.serving.request_validation import add_request_validation
 from tests.serving.middleware.test_vllm_routes import MESSAGES, vllm_app
 
@@ -245,3 +246,50 @@ def test_forms_are_checked_too(app: FastAPI) -> None:
 def test_a_body_that_is_no_json_object_gets_400(app: FastAPI, content: bytes) -> None:
     response = TestClient(app).post("/v1/completions", content=content, headers={"content-type": "application/json"})
     assert response.status_code == 400
+
+
+@pytest.mark.usefixtures("app")
+@pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "ICO", "ICNS", "TGA"])
+def test_vllm_only_decodes_images_whose_pixels_are_counted(kind: str) -> None:
+    from vllm.multimodal.media import ImageMediaIO
+
+    file = BytesIO()
+    Image.new("RGB", (16, 16)).save(file, kind)
+    image = base64.b64encode(file.getvalue()).decode()
+    if kind in ("ICO", "ICNS", "TGA"):
+        assert count_pixels(image) == 0
+        with pytest.raises(ValueError, match="cannot identify"):
+            ImageMediaIO().load_base64("image/png", image)
+    else:
+        assert count_pixels(image) == 256
+        ImageMediaIO().load_base64("image/png", image)
+
+
+def test_an_animation_is_counted_without_allocating_a_frame(app: FastAPI) -> None:
+    def send(width: int) -> httpx.Response:
+        file = BytesIO()
+        file.write(b"\x89PNG\r\n\x1a\n")
+        PngImagePlugin.putchunk(file, b"IHDR", struct.pack(">2I5B", width, 1, 8, 6, 0, 0, 0))
+        PngImagePlugin.putchunk(file, b"acTL", struct.pack(">2I", 1, 0))
+        PngImagePlugin.putchunk(file, b"fcTL", struct.pack(">5I2H2B", 0, 1, 1, 0, 0, 1, 1, 1, 0))
+        PngImagePlugin.putchunk(file, b"IDAT")
+        return post(app, CHAT, {**HELLO, "x": f"data:;base64,{base64.b64encode(file.getvalue()).decode()}"})
+
+    assert_refused(send(2**31 - 1), "pixels in total")  # allocating this width raises MemoryError
+    assert send(1000).is_success
+
+
+def test_deep_nesting_does_not_multiply_tools(app: FastAPI) -> None:
+    def make_tools(depth: int) -> Body:
+        values = json.loads("[" * depth + "0," * 16_000 + "0" + "]" * depth)
+        return {"tools": [{"type": "function", "function": {"name": "a", "parameters": {"enum": values}}}]}
+
+    for body in (make_tools(100), {"chat_template_kwargs": make_tools(100)}):
+        assert_refused(post(app, "/tokenize", HELLO | body), "too many nested values")
+    assert post(app, CHAT, HELLO | make_tools(50)).is_success
+
+
+def test_padded_batches_are_small(app: FastAPI) -> None:
+    assert_refused(post(app, "/v1/embeddings", {"input": ["a"] * 33, "padding": "max_length"}), "can be padded")
+    assert post(app, "/v1/embeddings", {"input": ["a"] * 32, "padding": "max_length"}).is_success
+    assert post(app, "/v1/embeddings", {"input": ["a"] * 33, "padding": "do_not_pad"}).is_success
