@@ -36,6 +36,9 @@ def _detach_keys(
 def _ignore_in_backward(names: tuple[str, ...], attend: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """The backward pass ignores the options with these names, so it attends to too many keys."""
     right, _ = attend(*arguments, **options)
+    _, query, key, *_ = arguments
+    if key.shape[2] > query.shape[2]:  # a tree can't be computed without its boundaries
+        return right, None
     leaky, _ = attend(*arguments, **options | dict.fromkeys(names))
     return right.detach() + (leaky - leaky.detach()), None
 

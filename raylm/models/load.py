@@ -351,10 +351,7 @@ def _load_reward_model(config: ModelConfig, **options: Any) -> "PreTrainedModel"
     from transformers import AutoModelForSequenceClassification
 
     hf_config = _load_reward_model_config(config)
-    model, report = _from_pretrained(
-        AutoModelForSequenceClassification, config, config=hf_config, output_loading_info=True, **options
-    )
-    missing = set(report["missing_keys"])
+    model, missing = _from_pretrained(AutoModelForSequenceClassification, config, config=hf_config, **options)
     if missing == {"score.weight"} and not has_score_head(hf_config.architectures):
         torch.nn.init.zeros_(model.score.weight)
     elif missing:
@@ -366,8 +363,8 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     if config.rope is not None:
         options["config"] = hf_config
     check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
-    model, report = _from_pretrained(_get_auto_class(hf_config), config, output_loading_info=True, **options)
-    if missing := set(report["missing_keys"]) & dict(model.named_parameters()).keys():
+    model, missing = _from_pretrained(_get_auto_class(hf_config), config, **options)
+    if missing:
         problem = f"has no weights for {min(missing)}, which would be random."
         raise ModelError(config.path, problem, "Use the original model, or a copy with transformers' weight names.")
     model.generation_config = repair_generation_config(model.generation_config)
@@ -385,9 +382,9 @@ def _from_pretrained(
     auto_class: "type[AutoModelForCausalLM | AutoModelForImageTextToText | AutoModelForSequenceClassification]",
     model_config: ModelConfig,
     **options: Any,
-) -> "PreTrainedModel | tuple[PreTrainedModel, dict[str, Any]]":
-    """Calls `from_pretrained` without progress bars, and restores the weights that it has rounded. With
-    `output_loading_info=True`, also returns its report."""
+) -> "tuple[PreTrainedModel, set[str]]":
+    """Calls `from_pretrained` without progress bars, and restores the weights that it has rounded. Also returns the
+    names of the weights that the files lack."""
     quantization_config = getattr(load_model_config(model_config), "quantization_config", None) or {}
     is_compressed = quantization_config.get("quant_method") == COMPRESSED_TENSORS
     try:
@@ -397,16 +394,16 @@ def _from_pretrained(
             stack.enter_context(hide_progress_bars())
             if is_compressed:  # this library has no switch for its progress bar
                 stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
-            loaded = auto_class.from_pretrained(
+            model, report = auto_class.from_pretrained(
                 folder,
                 revision=model_config.revision,
                 trust_remote_code=model_config.trust_remote_code,
                 use_safetensors=True,
+                output_loading_info=True,
                 **options,
             )
     except (ImportError, OSError, ValueError) as error:
         raise _make_load_error(model_config.path, error) from None
-    model = loaded[0] if options.get("output_loading_info") else loaded
     prepare_mixers(model)
     record_origin(model.config, model_config.path, model_config.revision)
     model.name_or_path = model.config.name_or_path
@@ -415,4 +412,4 @@ def _from_pretrained(
     record_file_layout(model, tensors)
     if is_compressed:
         decompress_on_call(model)
-    return loaded
+    return model, set(report["missing_keys"]) & dict(model.named_parameters()).keys()

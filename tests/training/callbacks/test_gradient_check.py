@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from transformers.models.llama.modeling_llama import LlamaDecoderLayer
@@ -210,6 +211,10 @@ def test_compiled_blocks_are_checked_and_then_used(
 ) -> None:
     """The backend runs the traced graphs without a C++ compiler, and multiplies the gradients of their outputs."""
     graphs = []
+    rows = Rows(8)
+    for index in range(4):  # step 1 has two trees, and step 2 has none
+        rows.ids[index] = np.repeat([3, 4 + index], [10, 20])
+        rows.masks[index] = rows.ids[index] > 3
 
     def count_graphs(name: str, factor: float, *settings: str) -> int:
         def backend(graph: Any, _: Any) -> Any:
@@ -220,11 +225,12 @@ def test_compiled_blocks_are_checked_and_then_used(
 
         graphs.clear()
         torch.compiler.reset()
-        common = ["training.compile=true", "training.max_steps=1", "training.precision=bf16"]
+        common = ["training.compile=true", "training.max_steps=2", "training.precision=bf16"]
+        common += ["data.packing=false", "data.shuffle=false"]
         config = make_config(tiny_model_dir, tmp_path / name, *common, *settings)
         with monkeypatch.context() as patch:
             patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
-            run_in_process(config, Rows())
+            run_in_process(config, rows)
         return len(graphs)
 
     assert count_graphs("checked", 1, CHECK) == count_graphs("unchecked", 1) > 0

@@ -166,7 +166,7 @@ def test_one_process_trains_resumes_and_exports_as_without_parking(
 @SLOW
 @pytest.mark.parametrize(
     ("first", "then"),
-    [(DDP, FSDP), (FSDP, (*FSDP, "cluster.num_workers=3", "training.global_batch_size=3"))],
+    [(DDP, FSDP), (FSDP, (*FSDP, "cluster.num_workers=3"))],
     ids=["ddp to fsdp", "fsdp to three ranks"],
 )
 def test_checkpoints_with_and_without_parking_resume_alike_on_other_ranks(
