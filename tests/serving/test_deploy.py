@@ -79,7 +79,7 @@ def test_a_plan_names_files_that_are_found_from_any_folder(
     assert "s3cret" not in json.dumps(stored)
     assert (stored["config"]["api_key_file"], len(stored["models"])) == (str(tmp_path / "key"), 3)
     monkeypatch.chdir("/")
-    again = plan(models=[model["args"] for model in stored["models"]], api_key_file=found.config.api_key_file)
+    again = plan(models=[model["requested"] for model in stored["models"]], api_key_file=found.config.api_key_file)
     assert again.models == found.models
 
 

@@ -191,8 +191,8 @@ def _with_pooling(folder: Path) -> Path:
     ("build", "message"),
     [
         (_quantized, "is quantized already"),
-        (_without_a_layer, r"has no tensor for model\.layers\.1\.mlp\.up_proj\.weight"),
-        (lambda folder: _text_model(folder, "llama", "AutoModel"), r"has no tensor for lm_head\.weight"),
+        (_without_a_layer, r"has no weights for model\.layers\.1\.mlp\.up_proj\.weight"),
+        (lambda folder: _text_model(folder, "llama", "AutoModel"), r"has no weights for lm_head\.weight"),
         (_with_nan, "not finite"),
         (_with_pooling, "sentence-transformers"),
         (lambda folder: _text_model(folder, "mixtral", num_local_experts=2), "has experts"),
