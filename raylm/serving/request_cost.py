@@ -54,7 +54,7 @@ async def check_image_sizes(body: Mapping[str, object]) -> None:
     if len(images) > MAX_ENTRIES:
         raise make_validation_error(f"A request can have at most {MAX_ENTRIES} images. Send fewer.", "image_url")
     totals = accumulate(map(count_pixels, images))
-    if images and await asyncio.to_thread(lambda: any(total > _MAX_PIXELS for total in totals)):
+    if len(images) > 0 and await asyncio.to_thread(lambda: any(total > _MAX_PIXELS for total in totals)):
         message = f"An image is too large, or the images have more than {_MAX_PIXELS:,} pixels in total."
         raise make_validation_error(f"{message} Send fewer or smaller images.", "image_url")
 
