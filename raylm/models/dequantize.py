@@ -228,7 +228,7 @@ def _write_tensors(tensors: Mapping[str, _OutputTensor], path: Path) -> Iterator
 
 
 def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: str) -> list[dict[str, _OutputTensor]]:
-    """Returns the tensors that replace those of each file. Reads no weights.
+    """Returns each file's replacement tensors. Reads no weights.
 
     Raises ModelError if a quantized tensor or a scale would be left.
     """

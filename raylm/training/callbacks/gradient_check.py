@@ -175,7 +175,7 @@ def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
     advice = "If the loss looks wrong, compare some steps with model.attention=eager"
     if difference is None:
-        return f"the gradients were not checked: those of the test row are not finite in {run.precision}"
+        return f"the gradients were not checked: the test row's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
         reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
         return f"the gradients could not be checked: {reason}. {advice}"
