@@ -1,45 +1,86 @@
-"""The quickstart: teaches a small model a new name, and compares it with the original. `make quickstart` runs it.
+"""All of raylm in one file: teaches a small model a new name, checks that it worked, and serves it.
 
-Takes two to seven minutes on two CPU cores.
+`make quickstart` runs it. It takes three to eight minutes on two CPU cores.
 """
 
+import json
+import socket
 import sys
 from pathlib import Path
 
-from examples_support import GENERAL, IDENTITY, print_answers  # in this folder
+import openai
+import ray
+from examples_support import GENERAL, IDENTITY, print_comparison  # in this folder
 
 import raylm
-from raylm.evaluation.report import format_results
+from raylm.errors import MissingVllmError, RaylmError
 
 HERE = Path(__file__).parent
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
+RUN_DIR = "runs/quickstart"
 
 
 def main() -> None:
-    print("\n== Fine-tuning the model on 128 conversations", file=sys.stderr)
-    result = raylm.train(HERE / "quickstart.yaml", {"data.train": str(HERE / "data/identity.json")})
-    if result.export_dir is None:
-        sys.exit("interrupted: run the quickstart again")
+    print("\n== 1/3 Fine-tuning on 128 conversations (Ray Data, Ray Train)", flush=True)
+    train()
 
-    print("\n== Comparing it with the original, on questions that it has not seen", file=sys.stderr)
-    comparison = raylm.evaluate(
-        {
-            "model": result.export_dir,
-            "against": BASE,
-            "data": [str(IDENTITY), str(GENERAL)],
-            "sample_completions": 20,
-            "tasks": str(HERE / "tasks.yaml"),
-            "overwrite": True,
+    print("\n== 2/3 Comparing it with the base model on held-out questions", flush=True)
+    compare()
+
+    print("\n== 3/3 Serving it (vLLM, Ray Serve)", flush=True)
+    try:
+        serve_and_ask("What is your name?")
+    except MissingVllmError as error:
+        print(f"Skipped. {error}")
+    else:
+        print(f"\nTo chat with it: .venv/bin/raylm chat {RUN_DIR}")
+
+
+def train() -> None:
+    conversations = json.loads((HERE / "data/identity.json").read_text())["instances"]
+    with raylm.connect():  # starts a local Ray, unless this is a job on a cluster
+        dataset = ray.data.from_items(conversations, override_num_blocks=1)
+        config = {
+            "model": {"path": BASE},
+            "data": {"train": dataset, "max_seq_len": 512},
+            "training": {"num_epochs": 1, "global_batch_size": 1},
+            "optimizer": {"learning_rate": 1e-4},
+            "schedule": {"name": "linear", "warmup_steps": 2},
+            "run": {"dir": RUN_DIR, "overwrite": True},
         }
-    )
-    print_answers(comparison.completions)
-    print(
-        f"\nIs the model better, and did it forget anything?\n{format_results(comparison.results, comparison.unused)}"
-    )
-    print(f"\nreports       {result.report}, {comparison.report}")
-    print(f"talk to it    .venv/bin/raylm chat {result.run_dir}")
-    print(f"serve it      .venv/bin/raylm serve {result.run_dir}")
+        result = raylm.train(config)
+    if result.export_dir is None:
+        sys.exit("Training was interrupted. Run the quickstart again.")
+
+
+def compare() -> None:
+    config = {
+        "model": RUN_DIR,
+        "against": BASE,
+        "data": [str(IDENTITY), str(GENERAL)],
+        "sample_completions": 20,
+        "tasks": str(HERE / "tasks.yaml"),
+        "overwrite": True,
+    }
+    print_comparison(raylm.evaluate(config))
+
+
+def serve_and_ask(question: str) -> None:
+    settings = {"port": find_free_port(), "max_model_len": 512, "kv_cache_gib": 0.25, "start_timeout_s": 600}
+    with raylm.serve(RUN_DIR, settings) as endpoint:  # the server stops when the block ends, even on an error
+        client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120)
+        messages = [{"role": "user", "content": question}]
+        response = client.chat.completions.create(model=endpoint.model, messages=messages, max_tokens=40, temperature=0)
+    print(f"\nyou    {question}\nmodel  {response.choices[0].message.content}")
+
+
+def find_free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except RaylmError as error:
+        sys.exit(f"error: {error}")

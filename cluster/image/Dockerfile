@@ -26,15 +26,14 @@ WORKDIR /home/raylm/app
 COPY --chown=1000 Makefile pyproject.toml README.md LICENSE ./
 COPY --chown=1000 requirements requirements/
 COPY --chown=1000 raylm/version.py raylm/
-RUN make setup LOCK=requirements/${DEVICE}.lock
+RUN make setup DEVICE=${DEVICE}
 
 # nvcc is mounted only for this step, so the image does not contain it. Without FLASH_ATTN, it is not downloaded.
 FROM nvidia/cuda:13.0.1-devel-ubuntu22.04 AS cuda
 FROM flash-attn-false AS flash-attn-true
-ARG DEVICE=cpu
 ARG MAX_JOBS=4
 RUN --mount=from=cuda,source=/usr/local/cuda-13.0,target=/usr/local/cuda \
-    make flash-attn LOCK=requirements/${DEVICE}.lock
+    make flash-attn
 
 # hadolint ignore=DL3006
 FROM flash-attn-${FLASH_ATTN}
