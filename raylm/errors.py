@@ -81,6 +81,10 @@ class ModelError(RaylmError):
     """A model folder, tokenizer or adapter that cannot be loaded, or does not fit the configuration."""
 
 
+class MissingVllmError(ModelError):
+    """A model that needs vLLM on a machine where vLLM is not installed."""
+
+
 class RunDirError(RaylmError):
     """A run directory that cannot be written, or that belongs to another run."""
 

@@ -2,7 +2,6 @@
 
 import dataclasses
 import hashlib
-import importlib.util
 import logging
 import os
 import tempfile
@@ -14,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.generate import GenerateConfig
 from raylm.config.shared import ModelConfig
 from raylm.engines.defaults import prepare_engine
+from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import needs_more_than_bf16
-from raylm.errors import ConfigError, ModelError, suggest_extra, suggest_name
+from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.download import ONLY_PICKLE
 from raylm.models.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
@@ -95,13 +95,9 @@ def cpu_lacks(instructions: str) -> bool:
 
 
 def check_vllm(model: str) -> None:
-    """Raises ModelError if vLLM is not installed. Training does not need it."""
-    if importlib.util.find_spec("vllm") is None:
-        raise ModelError(
-            model,
-            "cannot be loaded, because vLLM is not installed.",
-            suggest_extra("gpu") + " That page also shows the extra `cpu`, for machines without a GPU.",
-        )
+    """Raises MissingVllmError if vLLM is not installed. Training does not need it."""
+    if reason := explain_missing_vllm():
+        raise MissingVllmError(model, "cannot be loaded, because vLLM is not installed.", reason)
 
 
 def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:

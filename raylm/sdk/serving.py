@@ -36,6 +36,7 @@ def serve(
     Raises:
         ConfigError: A setting is unknown or invalid.
         ModelError: The model cannot be loaded.
+        MissingVllmError: vLLM is not installed.
         ClusterError: The cluster cannot be reached, or has no space for the replicas.
         ServingError: The server cannot start, for example because its port is in use.
 

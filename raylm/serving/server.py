@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
+from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError
 from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application
@@ -29,7 +30,7 @@ from raylm.serving.status import (
     submit_application,
     wait_for_application,
 )
-from raylm.utils.cluster import connect_to_ray, describe_connecting, is_local
+from raylm.utils.cluster import connect_to_ray, describe_connecting, is_local, uses_local_ray
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import join_names
 
@@ -99,6 +100,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     if has_own_ray:  # reports errors before Ray starts, which takes seconds
         check_port(config.host, config.port)
         early_plan = plan_server(config)
+    if has_own_ray or uses_local_ray():  # on a cluster, only the replicas' nodes need vLLM
+        check_vllm(config.model or config.models[0].model)
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
