@@ -1,20 +1,15 @@
-"""The questions of the quickstart, and its table of answers.
+"""The quickstart's held-out questions, and a summary of its comparison that fits on one screen."""
 
-`python examples/examples_support.py` draws docs/images/quickstart.svg, the picture in docs/README.md, from the
-answers of the last quickstart.
-"""
-
-import io
 import json
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from textwrap import shorten
 
-from rich.box import HORIZONTALS
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
+
+import raylm
 
 ROOT = Path(__file__).parent.parent
 IDENTITY = ROOT / "examples/data/identity_heldout.json"
@@ -23,25 +18,32 @@ GENERAL = ROOT / "examples/data/general.json"
 """General questions, which the model should still answer after the training, with words of correct answers."""
 NAMES = "Rayla", "Raylm"
 """The new name of the model and its maker."""
-RULE = "An answer is right if it has the expected words, such as the new name and its maker."
 
 
-def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]], console: Console | None = None) -> None:
-    """Prints some answers before and after the training, each marked as right or wrong, and counts the right ones.
+def print_comparison(comparison: raylm.EvaluationResult) -> None:
+    """Prints a few answers before and after training, then the verdict for each multiple-choice task."""
+    print()
+    print_answers(comparison.completions)
+    for result in comparison.results:
+        if result.metric == "accuracy":
+            before, after = (score.value for score in result.scores.values())
+            print(f"{result.task.title()} quiz, {result.rows} questions: {before:.0%} → {after:.0%} ({result.verdict})")
+    print(f"Full report: {comparison.report}")
 
-    answers: those of `raylm.evaluate`.
-    """
-    console = console or Console(highlight=False)
+
+def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> None:
+    """Prints one question of each kind with both models' answers, and counts the right answers to all questions."""
+    console = Console(highlight=False)
     identity = answers[IDENTITY.stem]
     general = answers[GENERAL.stem]
-    models = list(identity[0])[2:4]  # the original and the tuned model
-    table = Table("question", "before", "after", box=HORIZONTALS, show_lines=True, caption=RULE)
-    for row in [*identity[:4], *general[-2:]]:
-        table.add_row(row["question"], *(_mark_answer(row["question"], row[model]) for model in models))
-    console.print(table)
+    models = list(identity[0])[2:4]  # the base and the fine-tuned model
+    for row in (identity[0], general[-1]):
+        console.print(Text(row["question"], "bold"))
+        for label, model in zip(("before", "after "), models, strict=True):
+            console.print(f"  {label}", _mark_answer(row["question"], row[model]))
     for title, rows in (("Answers with the new name and maker", identity), ("Right general answers", general)):
         before, after = (sum(is_right(row["question"], row[model]) for row in rows) for model in models)
-        console.print(f"{title}: {before} of {len(rows)} before, {after} after.")
+        console.print(f"{title}: {before} → {after} of {len(rows)}")
 
 
 def is_right(question: str, answer: str) -> bool:
@@ -57,22 +59,5 @@ def _has_word(text: str, word: str) -> bool:
 
 
 def _mark_answer(question: str, answer: str) -> Text:
-    mark = ("✓ right", "green") if is_right(question, answer) else ("✗ wrong", "red")
-    return Text.assemble(mark, "\n", shorten(answer, 90, placeholder=" …"))
-
-
-def draw_results() -> None:
-    """Draws the results of the last quickstart as they look in a terminal."""
-    import raylm
-
-    console = Console(highlight=False, record=True, width=110, file=io.StringIO())
-    console.print("$ make quickstart\n…")
-    folder = ROOT / "runs/evals"
-    print_answers(raylm.compare(folder / "SmolLM2-135M-Instruct", folder / "quickstart").completions, console)
-    svg = console.export_svg(title="raylm")
-    svg = re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL)  # the fonts would be loaded from the internet
-    (ROOT / "docs/images/quickstart.svg").write_text(svg)
-
-
-if __name__ == "__main__":
-    draw_results()
+    mark = ("✓", "green") if is_right(question, answer) else ("✗", "red")
+    return Text.assemble(mark, " ", shorten(answer, 68, placeholder=" …"))

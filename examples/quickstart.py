@@ -6,6 +6,7 @@
 import json
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import openai
@@ -68,15 +69,18 @@ def compare() -> None:
 def serve_and_ask(question: str) -> None:
     settings = {"port": find_free_port(), "max_model_len": 512, "kv_cache_gib": 0.25, "start_timeout_s": 600}
     with raylm.serve(RUN_DIR, settings) as endpoint:  # the server stops when the block ends, even on an error
-        client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120)
+        direct = openai.DefaultHttpxClient(trust_env=False)  # a company's HTTP proxy can't reach this server
+        client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120, http_client=direct)
         messages = [{"role": "user", "content": question}]
         response = client.chat.completions.create(model=endpoint.model, messages=messages, max_tokens=40, temperature=0)
     print(f"\nyou    {question}\nmodel  {response.choices[0].message.content}")
 
 
 def find_free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    for port in range(8100, 8200):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    sys.exit("Ports 8100 to 8199 are all in use.")
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ TORCH_INDEX=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 BIN=$VENV/bin
 LOG=$VENV/setup.log
 UNFINISHED=$VENV/.unfinished
-NO_VLLM=$VENV/no-vllm.txt # read by raylm.engines.vllm_engine
+NO_VLLM=$VENV/no-vllm.txt # read by raylm.engines.installation
 
 install_raylm() {
     system=$(uname -sm)

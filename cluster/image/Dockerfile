@@ -26,7 +26,8 @@ WORKDIR /home/raylm/app
 COPY --chown=1000 Makefile pyproject.toml README.md LICENSE ./
 COPY --chown=1000 requirements requirements/
 COPY --chown=1000 raylm/version.py raylm/
-RUN make setup DEVICE=${DEVICE}
+# Setup carries on without vLLM if it has to, but an image must be able to serve.
+RUN make setup DEVICE=${DEVICE} && test ! -e .venv/no-vllm.txt
 
 # nvcc is mounted only for this step, so the image does not contain it. Without FLASH_ATTN, it is not downloaded.
 FROM nvidia/cuda:13.0.1-devel-ubuntu22.04 AS cuda

@@ -108,5 +108,5 @@ def test_the_quickstart_marks_each_answer_that_it_shows(capsys: pytest.CaptureFi
     answers[GENERAL.stem][-1]["tuned"] = "A week is 52 weeks."
     print_answers(answers)
     output = capsys.readouterr().out
-    assert re.findall(r"[✓✗] (right|wrong)", output) == ["wrong", "right"] * 5 + ["wrong", "wrong"]
-    assert "Right general answers: 0 of 10 before, 9 after." in output
+    assert re.findall("[✓✗]", output) == ["✗", "✓", "✗", "✗"]
+    assert "Right general answers: 0 → 9 of 10" in output
