@@ -67,7 +67,13 @@ def compare() -> None:
 
 
 def serve_and_ask(question: str) -> None:
-    settings = {"port": find_free_port(), "max_model_len": 512, "kv_cache_gib": 0.25, "start_timeout_s": 600}
+    settings = {
+        "port": find_free_port(),
+        "start_timeout_s": 600,
+        "max_model_len": 512,
+        "kv_cache_gib": 0.25,  # on a CPU
+        "engine": {"gpu_memory_utilization": 0.3, "enforce_eager": True},  # on a GPU
+    }
     with raylm.serve(RUN_DIR, settings) as endpoint:  # the server stops when the block ends, even on an error
         direct = openai.DefaultHttpxClient(trust_env=False)  # a company's HTTP proxy can't reach this server
         client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120, http_client=direct)
