@@ -31,6 +31,7 @@ from benchmarks.rounds import (
     summarize_rounds,
     take_turns,
 )
+from raylm.utils.cores import count_cores
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEMPLATE = (
@@ -147,7 +148,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()
-    torch.set_num_threads(os.cpu_count() or 1)
+    torch.set_num_threads(count_cores())
     cpu = torch.device("cpu")
     settings = {"name": objective, **({"beta": BETA[objective]} if objective in BETA else {})}
     config = load_config(
@@ -212,7 +213,7 @@ def run_trl(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()  # as raylm's workers do
-    torch.set_num_threads(os.cpu_count() or 1)
+    torch.set_num_threads(count_cores())
 
     class Watch(TrainerCallback):
         def on_step_begin(self, *arguments: Any, **others: Any) -> None:

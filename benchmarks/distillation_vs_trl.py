@@ -24,6 +24,8 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from raylm.utils.cores import count_cores
+
 sys.path.insert(0, str(Path(__file__).parents[1]))
 STUDENT = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
@@ -81,7 +83,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
             seconds.append(time.perf_counter() - self.started)
 
     keep_freed_memory()
-    torch.set_num_threads(os.cpu_count() or 1)
+    torch.set_num_threads(count_cores())
     (folder / "rollouts").mkdir()
     rows = answers(steps)
     for place, row in enumerate(rows):
@@ -122,7 +124,7 @@ def run_trl(folder: Path, steps: int) -> Found:
     from transformers import TrainerCallback
     from trl import DistillationConfig, DistillationTrainer
 
-    torch.set_num_threads(os.cpu_count() or 1)
+    torch.set_num_threads(count_cores())
     found: Found = {"seconds": [], "loss": [], "grad_norm": []}
     rows = answers(steps)
 

@@ -20,6 +20,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, Program, compute_rate, end_turn, start_sides, summarize_rounds, take_turns
+from raylm.utils.cores import count_cores
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 METHODS = ("full fine-tuning", "LoRA", "LISA")
@@ -131,7 +132,7 @@ def main() -> None:
     parser.add_argument("--interval-steps", type=int, default=2)
     parser.add_argument("--tokens", type=int, default=512)
     parser.add_argument("--held-out-tokens", type=int, default=4096)
-    parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--threads", type=int, default=count_cores())
     parser.add_argument("--side", choices=METHODS, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.side:

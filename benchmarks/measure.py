@@ -33,6 +33,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.headlines import HEADLINES, Headline
+from raylm.utils.cores import count_cores
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
@@ -161,7 +162,7 @@ def machine() -> str:
     lines = {name.strip(): value.strip() for name, _, value in pairs}
     known = {"amx_tile": "AMX", "avx512f": "AVX-512", "avx2": "AVX2"}
     best = next((name for flag, name in known.items() if flag in lines.get("flags", "")), "")
-    return f"{os.cpu_count()} cores of {lines.get('model name', platform.machine())} {best}".strip()
+    return f"{count_cores()} cores of {lines.get('model name', platform.machine())} {best}".strip()
 
 
 def page() -> str:

@@ -7,7 +7,6 @@ import argparse
 import asyncio
 import json
 import logging
-import os
 import statistics
 import sys
 import tempfile
@@ -64,7 +63,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one round of fewer requests")
     options = parser.parse_args()
     logging.basicConfig(level=logging.WARNING)
-    with tempfile.TemporaryDirectory() as scratch, connect_to_ray(None, num_cpus=os.cpu_count() or 2):
+    with tempfile.TemporaryDirectory() as scratch, connect_to_ray(None):
         folder = tiny_model(Path(scratch) / "tiny")
         print(json.dumps(run_cost(folder, 1 if options.quick else 2, quick=options.quick)))
 

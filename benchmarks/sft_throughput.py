@@ -18,7 +18,6 @@ so small a model, and on a CPU only raylm skips that layer for prompts. The last
 
 import argparse
 import json
-import os
 import sys
 import tempfile
 import time
@@ -38,6 +37,7 @@ from benchmarks.sft_data import (
     generate_tool_call,
     save_tokenizer,
 )
+from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
     from trl import SFTTrainer
@@ -199,7 +199,7 @@ def run_trl(setup: Setup) -> None:
     from raylm.utils.device import keep_freed_memory
 
     keep_freed_memory()  # as raylm's workers do
-    torch.set_num_threads(os.cpu_count() or 1)
+    torch.set_num_threads(count_cores())
     clock = EpochClock(setup)
     trainer = build_trl_trainer(setup)
 

@@ -95,7 +95,7 @@ def main(settings: Sequence[str]) -> int:
     """Checks all nodes and returns the exit code. settings: `run.dir` and `run.storage_path`, as for a training."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
     folder = str(locate_run_dir(config))
-    with connect_to_ray(None, num_cpus=os.cpu_count() or 1) as ray:
+    with connect_to_ray(None) as ray:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
         with token_file(folder) as token:
             reports = run_on_nodes(ray, nodes, inspect_node, [(folder, token, dependencies())] * len(nodes))

@@ -142,7 +142,6 @@ def _convert(options: Namespace) -> None:
 
 
 def _prepare(options: Namespace) -> None:
-    import os
     import tempfile
     from functools import reduce
 
@@ -157,7 +156,7 @@ def _prepare(options: Namespace) -> None:
     warn_about_unknown_variables(config.data.template, source.load(), source.name, config.data.chat_template_kwargs)
     summaries: dict[str, Any] = {}
     with (
-        connect_to_ray(config.cluster.address, num_cpus=os.cpu_count() or 1),
+        connect_to_ray(config.cluster.address),
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
     ):
         for name, sources in (("data.train", config.data.train), ("data.eval", config.data.eval)):

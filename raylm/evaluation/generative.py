@@ -4,7 +4,6 @@ The completions come from vLLM (inference/generate.py) or from a server (served_
 """
 
 import json
-import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -188,7 +187,7 @@ def score_with_rewards(
         for index, (question, completion) in enumerate(zip(questions, completions, strict=True))
         if not completion.get("error")
     }
-    with connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1):
+    with connect_to_ray(config.cluster_address):
         rollout = RolloutConfig(rewards=task.rewards).inherit_nodes(config)
         nodes = list_nodes()
         raise_or_wait(find_shortage([source.make_demand("rewards") for source in rollout.rewards], nodes), nodes)

@@ -19,6 +19,7 @@ from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
+from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ class LocalScorer(LoglikelihoodScorer):
         from raylm.utils.device import has_usable_gpu
 
         super().__init__(config, files)
+        torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
         self._needs_gpu = needs_gpu
         self._device = torch.device("cuda" if has_usable_gpu() else "cpu")
         self._module: LossModule | None = None

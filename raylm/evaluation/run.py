@@ -7,7 +7,6 @@ Each model has a folder with a JSON Lines file for each task. Every batch is log
 import hashlib
 import itertools
 import logging
-import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -71,6 +70,7 @@ from raylm.models.folder import (
 from raylm.runs.fingerprint import digest_rewards, fingerprint_template
 from raylm.runs.storage import find_run, open_existing_run
 from raylm.utils.cluster import connect_to_ray, count_usable_gpus, is_local, uses_local_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
@@ -377,7 +377,7 @@ def _score_locally(config: EvaluateConfig, pending_jobs: Sequence[_PendingJob]) 
         scorer = LocalScorer(config, files)
         _score_models(pending_jobs, scorer.load, partial(itertools.starmap, scorer.score))
         return
-    with connect_to_ray(config.cluster_address, num_cpus=max(os.cpu_count() or 1, config.num_replicas)) as ray:
+    with connect_to_ray(config.cluster_address, num_cpus=max(count_cores(), config.num_replicas)) as ray:
         use_gpu = plan_replica_gpus(placement, list_nodes(), noun="replica", count=config.num_replicas, cpus=1, gpus=1)
         nodes = placement.select(list_nodes())
         cpus = 1

@@ -7,7 +7,6 @@ are matched to rows by file and row number, never by their order.
 import json
 import logging
 import math
-import os
 import threading
 import warnings
 from collections.abc import Iterator, Sequence
@@ -47,6 +46,7 @@ from raylm.models.rope import check_lengths
 from raylm.models.template_defaults import read_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.placement import list_nodes, plan_replica_gpus
@@ -189,7 +189,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
     context_length = config.max_model_len
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
     threading.Thread(target=_count_rows, args=(config, files, progress), daemon=True).start()
-    cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
+    cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus):
         for batch in _explain_dead_engines(_generate_batches(config, folder, files, result_log), config.model):
             if "stopped" in batch:

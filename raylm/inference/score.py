@@ -5,7 +5,6 @@ models run in Ray Data actors. Each scored batch is appended to a log, so a kill
 """
 
 import logging
-import os
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -34,6 +33,7 @@ from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.utils.cluster import connect_to_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.display import ReadableResult
 from raylm.utils.placement import list_nodes, plan_replica_gpus
 
@@ -111,7 +111,7 @@ def _score_all(
 ) -> None:
     totals = result_log.totals
     progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
-    cpus = max(os.cpu_count() or 1, config.num_replicas * config.num_cpus + 1)
+    cpus = max(count_cores(), config.num_replicas * config.num_cpus + 1)
     with connect_to_ray(config.cluster_address, num_cpus=cpus) as ray:
         placement = config.placement
         use_gpu = plan_replica_gpus(

@@ -234,7 +234,8 @@ class _JoinedExperts(TorchFunctionMode):
         if self._folder is None:
             return torch.empty_like(tensor, device="cpu")
         with tempfile.NamedTemporaryFile(dir=self._folder, prefix=".experts-") as file:
-            os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # raises an error if the disk is full
+            if hasattr(os, "posix_fallocate"):  # not on macOS
+                os.posix_fallocate(file.fileno(), 0, tensor.nbytes)  # raises an error if the disk is full
             flat = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=tensor.dtype)
         return flat.view(tensor.shape)
 

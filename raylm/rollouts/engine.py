@@ -28,6 +28,7 @@ from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome,
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cluster import get_results
+from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
     import torch
@@ -112,7 +113,7 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
     options = config.rollout.engine
     environment = make_engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
     if not use_gpu:  # engines and workers take turns, so both use all cores; waiting threads must release them
-        environment |= {"OMP_NUM_THREADS": str(os.cpu_count() or 1), "OMP_WAIT_POLICY": "PASSIVE"}
+        environment["OMP_WAIT_POLICY"] = "PASSIVE"
     actor = ray.remote(
         num_cpus=0,
         num_gpus=count_engine_gpus(options) * gpu_fraction if use_gpu else 0,
@@ -194,6 +195,8 @@ class RolloutEngine:
                 "gpu_memory_utilization": gpu_fraction * _GPU_MEMORY,
                 "enable_sleep_mode": self._can_sleep,
             }
+        else:
+            os.environ["OMP_NUM_THREADS"] = str(count_cores())  # for the process that vLLM starts on this node
         options = {
             **device_options,
             "worker_extension_cls": "raylm.rollouts.weight_sync.Extension",

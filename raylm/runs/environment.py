@@ -2,7 +2,6 @@
 
 import functools
 import json
-import os
 import platform
 import re
 from contextlib import suppress
@@ -10,6 +9,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from raylm.utils.cores import count_cores
 from raylm.utils.files import write_atomically
 
 FOLDER = "hosts"
@@ -36,7 +36,7 @@ def describe_host() -> dict[str, Any]:
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     return {
         "name": platform.node(),
-        "cpu": f"{_read_cpu_name()}, {os.cpu_count()} CPUs",
+        "cpu": f"{_read_cpu_name()}, {count_cores()} CPUs",
         "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "gpus": [f"{gpu.name}, {gpu.total_memory / 2**30:.0f} GiB" for gpu in gpus],
         "platform": platform.platform(),

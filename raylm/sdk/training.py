@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.cores import count_cores
 from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
@@ -289,8 +290,7 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
             result = raylm.train("run.yaml")
             raylm.evaluate({"model": result.run_dir})
     """
-    import os
 
     from raylm.utils.cluster import connect_to_ray
 
-    return connect_to_ray(address, num_cpus=num_cpus or (os.cpu_count() or 1) + 1)
+    return connect_to_ray(address, num_cpus=num_cpus or count_cores() + 1)

@@ -1,7 +1,6 @@
 """The Serve application of a plan: deployments, their resources and the environment of their replicas."""
 
 import inspect
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -11,6 +10,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
+from raylm.utils.cores import count_cores
 from raylm.utils.ray_internals import set_deployment_options
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = Tru
     if on_cpu:
         num_threads = args.num_cpus
         if alone and args.max_replicas == 1:
-            num_threads = os.cpu_count() or 1
+            num_threads = count_cores()
         environment |= {
             "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # AsyncLLM still starts its engine process; the worker runs in it
             "OMP_NUM_THREADS": str(num_threads),

@@ -7,7 +7,6 @@ previous version can be restored if an upgrade fails.
 
 import hashlib
 import logging
-import os
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -40,6 +39,7 @@ from raylm.serving.engine_args import RESERVED, build_vllm_argv, get_served_name
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.utils.cluster import count_usable_gpus
+from raylm.utils.cores import count_cores
 from raylm.utils.placement import ACCELERATOR_PREFIX, Node, list_nodes, should_use_gpus
 from raylm.utils.ray_internals import detect_gpu_type
 from raylm.utils.urls import LOOPBACK
@@ -157,7 +157,7 @@ def list_serving_nodes() -> list[Node]:
 
     if ray.is_initialized():
         return list_nodes()
-    resources = {"CPU": os.cpu_count() or 1, "GPU": count_usable_gpus()}
+    resources = {"CPU": count_cores(), "GPU": count_usable_gpus()}
     if resources["GPU"] and (gpu_type := detect_gpu_type()):
         return [Node({**resources, f"{ACCELERATOR_PREFIX}{gpu_type}": 1}, {"ray.io/accelerator-type": gpu_type})]
     return [Node(resources)]

@@ -50,6 +50,7 @@ from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import listens_on_all_interfaces, make_private
 from raylm.serving.request_validation import add_request_validation
 from raylm.serving.status import announce_context_length
+from raylm.utils.cores import count_cores
 
 logger = logging.getLogger("ray.serve")  # the replica's log
 
@@ -78,6 +79,9 @@ class Replica:
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
         os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
+        owns_cores = plan and any(each.args == args and each.is_alone and not each.num_gpus for each in plan.models)
+        if owns_cores and args.max_replicas == 1:
+            os.environ["OMP_NUM_THREADS"] = str(count_cores())  # the driver only knows its own node's cores
         if admission and node_key:
             admission = admission.with_fallback_key(make_single_key(node_key))
         self._admission = admission

@@ -1,7 +1,6 @@
 """`raylm.serve`: runs a server for the duration of a block and leaves no process behind."""
 
 import logging
-import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -107,7 +106,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     with (
         startup,  # ends the progress if Ray does not start
         clean_up_processes(has_own_ray=has_own_ray) as children,
-        connect_to_ray(config.cluster_address, num_cpus=os.cpu_count() or 1),
+        connect_to_ray(config.cluster_address),
         ExitStack() as cleanup,
     ):
         begin_phase("starting Ray Serve")

@@ -1,6 +1,5 @@
 """Resources of a sweep: how many trials run at a time, and whether the cluster can run one at all."""
 
-import os
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +13,7 @@ from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
 from raylm.training.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, resolve_use_gpu
+from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_count
 from raylm.utils.placement import Demand, Node, Placement, find_shortage, raise_or_wait, sum_resource
 
@@ -33,7 +33,7 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
 
     Raises ClusterError if the workers of one trial need more CPUs than the machine has.
     """
-    cores = os.cpu_count() or 1
+    cores = count_cores()
     workers, cpus = _find_largest_trial(configs)
     if workers * cpus > cores:
         raise ClusterError(

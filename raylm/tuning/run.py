@@ -63,7 +63,7 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
 
     with (
         _name_file_in_errors(source),
-        connect_when_needed(samples[0][1].config.cluster.address, num_cpus=os.cpu_count() or 1),
+        connect_when_needed(samples[0][1].config.cluster.address),
         tempfile.TemporaryDirectory() as scratch,
     ):
         SweepData(samples, Path(scratch))

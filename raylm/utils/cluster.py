@@ -17,6 +17,7 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from raylm.errors import ClusterError, ClusterTokenError, first_line
+from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_count
 from raylm.utils.ray_internals import fetch_session_name, has_started_ray, keep_sigterm_handler, list_local_clusters
 from raylm.utils.sockets import shorten_for_socket
@@ -58,6 +59,8 @@ _JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
 
+_WAIT_NOTICE_S = 30
+"""Seconds between log lines about a node that hasn't responded yet."""
 _GRACE_S = 10
 """Seconds that this process has to end normally after its local Ray has died. Servers have less
 (serving/processes.py)."""
@@ -65,17 +68,19 @@ _GRACE_S = 10
 
 @contextmanager
 def connect_to_ray(
-    address: str | None, *, num_cpus: int, environment: Mapping[str, str] | None = None
+    address: str | None, *, num_cpus: int | None = None, environment: Mapping[str, str] | None = None
 ) -> Iterator[ModuleType]:
     """Yields the connected `ray` module.
 
     Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
-    cluster, starts a local Ray with `num_cpus` logical CPUs, which stops at the end of the last block that uses it.
+    cluster, starts a local Ray with `num_cpus` logical CPUs (default: one per core), which stops at the end of the last
+    block that uses it.
     environment: variables for a local Ray. Raises ClusterError if the cluster does not respond.
     """
     import ray
 
     if not ray.is_initialized():
+        num_cpus = count_cores() if num_cpus is None else num_cpus
         _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
     elif address and address not in ("auto", "local") and has_started_ray():
         logger.warning(
@@ -88,7 +93,7 @@ def connect_to_ray(
 
 
 @contextmanager
-def connect_when_needed(address: str | None, *, num_cpus: int) -> Iterator[None]:
+def connect_when_needed(address: str | None, *, num_cpus: int | None = None) -> Iterator[None]:
     """Like `connect_to_ray`, but connects only when this thread first calls `require_ray`."""
     with ExitStack() as stack:
         connect = cache(lambda: stack.enter_context(connect_to_ray(address, num_cpus=num_cpus)))
@@ -146,7 +151,7 @@ def _connect(
     else:
         with set_default_variables({**LOCAL_ENVIRONMENT, **(environment or {})}):
             _start_local(ray, num_cpus)
-        cores = os.cpu_count() or 1
+        cores = count_cores()
         machine = "" if num_cpus == cores else f" on a machine with {format_count(cores, 'core')}"
         logger.info("started a local Ray with %s%s", format_count(num_cpus, "logical CPU"), machine)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
@@ -243,8 +248,11 @@ def _resolve_dashboard_url(address: str) -> str:
 
 
 def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
-    """Calls a function on each of the nodes with the given ids. Returns the results by node id, without those of nodes
-    that were lost or do not respond within a minute."""
+    """Calls a function on each of the nodes with the given ids. Returns the results by node id, except for lost nodes.
+
+    Waits as long as a node is alive, because installing a runtime_env can take minutes. Raises ClusterError if a node
+    fails to install it.
+    """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -253,10 +261,19 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
         node: remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(*arguments)
         for node in nodes
     }
+    names = {node["NodeID"]: f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})" for node in ray.nodes()}
     results = {}
     for node, call in calls.items():
-        with suppress(ray.exceptions.RaySystemError, ray.exceptions.GetTimeoutError):
-            results[node] = ray.get(call, timeout=60)
+        where = f"node {names.get(node, node)}"
+        while not ray.wait([call], timeout=_WAIT_NOTICE_S)[0]:
+            logger.info("waiting for %s, which may still be installing the runtime_env", where)
+        try:
+            results[node] = ray.get(call)
+        except (ray.exceptions.NodeDiedError, ray.exceptions.TaskUnschedulableError):
+            logger.warning("Skipping %s, which has left the cluster.", where)
+        except ray.exceptions.RuntimeEnvSetupError as error:
+            remedy = "See runtime_env_setup-*.log in Ray's logs on that node."
+            raise ClusterError(where, "could not install the runtime_env.", remedy) from error
     return results
 
 

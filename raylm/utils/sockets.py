@@ -1,6 +1,6 @@
 """Sockets of servers, and short paths for Unix sockets in the user's temporary folder.
 
-The path of a socket has at most 107 bytes, and TMPDIR is often long on clusters. The limit applies to the path as it is
+A socket's path is limited to ~100 bytes, and TMPDIR is often long on clusters. The limit applies to the path as it is
 written, so a symbolic link is enough. Another folder would also move Ray's logs and spilled objects to another disk.
 Links are never deleted: several processes share one, and Ray's messages and its `session_latest` refer to it.
 """
@@ -9,12 +9,13 @@ import hashlib
 import os
 import socket
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
 
 from raylm.errors import ConfigError, ServingError
 
-MAX_SOCKET_PATH_BYTES = 107
+MAX_SOCKET_PATH_BYTES = 103 if sys.platform == "darwin" else 107
 _SHORT_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
 
 

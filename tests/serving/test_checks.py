@@ -2,7 +2,6 @@
 
 import json
 import logging
-import os
 import socket
 import subprocess
 import sys
@@ -24,6 +23,7 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
+from raylm.utils.cores import count_cores
 from raylm.utils.placement import Node
 from tests.conftest import is_running
 from tests.ports import free_port
@@ -202,7 +202,7 @@ def test_several_replicas_do_not_bind_to_the_same_cores() -> None:
     private |= {"VLLM_MAX_N_SEQUENCES": "128", "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0"}
     assert make_replica_environment(ServeArgs(model="m"), on_cpu=False) == private
     alone = make_replica_environment(ServeArgs(model="m"), on_cpu=True)
-    assert alone["OMP_NUM_THREADS"] == str(os.cpu_count())
+    assert alone["OMP_NUM_THREADS"] == str(count_cores())
     several = make_replica_environment(ServeArgs(model="m", num_replicas=2, num_cpus=4), on_cpu=True)
     assert several == {**alone, "OMP_NUM_THREADS": "4"}
     assert several["VLLM_CPU_OMP_THREADS_BIND"] == "nobind"

@@ -101,7 +101,7 @@ def test_requests_that_the_cluster_can_never_meet_are_rejected(
 
 
 def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.cpu_count", lambda: 8)
+    monkeypatch.setattr("raylm.tuning.resources.count_cores", lambda: 8)
     assert count_local_cpus([config(num_workers=2, cpus_per_worker=2)], "auto") == 9
     assert count_local_cpus([config()], 3) == 8
     with pytest.raises(ClusterError, match=r"a trial needs 16 CPUs \(4 per worker\), but this machine has 8"):

@@ -37,7 +37,7 @@ def read_pid(run_dir: Path) -> int:
 
 def check_same_losses(sweep: dict[str, Any], number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Compares a trial with a separate run of its settings."""
-    monkeypatch.setattr("os.cpu_count", lambda: 1)  # a trial has one thread
+    monkeypatch.setattr("raylm.training.launch.in_process.count_cores", lambda: 1)  # a trial has one thread
     folder = Path(sweep["dir"])
     run_dir = folder.parent / f"separate-{number}"
     train(sweep["base"], {**read_trials(folder)[number].settings, "run.dir": run_dir, "export.enabled": False})

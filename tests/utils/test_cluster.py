@@ -5,9 +5,11 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
+import ray
 from ray._private.utils import check_version_info
 
 from raylm.errors import ClusterError
@@ -15,6 +17,7 @@ from raylm.utils.cluster import (
     _keep_token_private,
     _make_connection_error,
     _set_variables,
+    call_on_nodes,
     check_address,
     connect_to_ray,
     set_default_variables,
@@ -99,6 +102,19 @@ def test_an_address_that_is_not_used_is_reported(
     """As after `ray.data.read_parquet`, which starts a Ray if there is none."""
     with connect_to_ray(address, num_cpus=1):
         assert ("the cluster at 10.0.0.1:6379 is not used" in caplog.text) == warns
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_a_slow_node_is_awaited_and_a_lost_one_is_skipped(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.utils.cluster._WAIT_NOTICE_S", 0.01)
+    caplog.set_level("INFO", "raylm")
+    [node] = ray.nodes()
+    lost = ray.NodeID.from_random().hex()
+    assert call_on_nodes([node["NodeID"], lost], lambda: time.sleep(0.5)) == {node["NodeID"]: None}
+    assert f"waiting for node {node['NodeManagerHostname']}" in caplog.text
+    assert f"Skipping node {lost}" in caplog.text
 
 
 @pytest.mark.parametrize("has_folder", [False, True])

@@ -3,7 +3,6 @@
 Only the signatures of all rows are kept. The text of a row is read again if it is needed.
 """
 
-import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -62,7 +61,7 @@ def open_texts(
     """
     with (
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
-        connect_when_needed(address, num_cpus=os.cpu_count() or 1),
+        connect_when_needed(address),
     ):
         yield DatasetTexts(PieceSource(tuple(files), config, Path(scratch)))
 

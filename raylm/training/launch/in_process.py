@@ -4,7 +4,6 @@ A worker seeds its process's random generators and ends the process if a step ha
 raylm owns: the command line's, and a sweep's actors.
 """
 
-import os
 from functools import partial
 
 from raylm.config.train import TrainConfig
@@ -15,6 +14,7 @@ from raylm.training.launch.failures import explain_worker_errors, record_failure
 from raylm.training.launch.nodes import read_node_resources
 from raylm.training.worker.data import WorkerData
 from raylm.utils.cluster import find_local_gpus, is_local, is_on_cluster, uses_local_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.ray_internals import is_node_draining
 
 
@@ -42,7 +42,7 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
         device = torch.device("cpu")
         keep_freed_memory()
     host_share = job.resources.compute_host_share(read_node_resources()) if job.resources.shares_nodes else 1.0
-    torch.set_num_threads(job.resources.threads or os.cpu_count() or 1)
+    torch.set_num_threads(job.resources.threads or count_cores())
     with (
         record_failure(job.run),
         explain_worker_errors(job, rank=0),

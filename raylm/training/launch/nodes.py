@@ -15,6 +15,7 @@ from raylm.errors import ClusterError, first_line
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import Resources
 from raylm.utils.cluster import is_connected, uses_local_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.placement import (
     Demand,
@@ -229,8 +230,8 @@ def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None])
 
 
 def count_cpus() -> int:
-    """Returns the number of CPUs that this node may use. Ray knows if a container has fewer than its machine."""
-    cores = os.cpu_count() or 1
+    """Returns this node's usable cores, or its logical CPUs if Ray was started with fewer."""
+    cores = count_cores()
     return min(cores, int(read_node_resources().get("CPU", 0)) or cores)
 
 

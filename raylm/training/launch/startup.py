@@ -3,7 +3,6 @@
 import atexit
 import gc
 import logging
-import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +11,7 @@ from importlib import import_module
 
 from raylm.config.train import TrainConfig
 from raylm.utils.cluster import connect_when_needed, require_ray
+from raylm.utils.cores import count_cores
 from raylm.utils.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ def start_ray_and_import(config: TrainConfig, *, in_process: bool, owns_process:
     logger.info("preparing to train %s", hide_secrets(config.model.path))
     cluster = config.cluster
     needed_cpus = cluster.max_workers * (cluster.cpus_per_worker or 1) + 1
-    with connect_when_needed(cluster.address, num_cpus=max(os.cpu_count() or 1, needed_cpus)):
+    with connect_when_needed(cluster.address, num_cpus=max(count_cores(), needed_cpus)):
         if in_process and not config.rollout:
             import_model_code(config, owns_process=owns_process)
         else:

@@ -1,6 +1,5 @@
 """Turns the request of a job into the YAML file of `raylm train`, and checks it with all rows of its files."""
 
-import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
 from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
+from raylm.utils.cores import count_cores
 
 Settings = dict[str, JsonValue]
 """Settings of `raylm train` by dotted key."""
@@ -62,7 +62,7 @@ def _check_limits(config: UiConfig, request: JobRequest) -> None:
     if request.model not in models:
         problem = f"{request.model!r} is not one of the models of this server."
         raise ConfigError("model", problem, suggest_name(request.model, models))
-    num_cores = os.cpu_count() or 1
+    num_cores = count_cores()
     if config.cluster_address is None and request.num_workers > num_cores:
         raise ConfigError("cluster.num_workers", "is more than this machine has cores.", f"Use at most {num_cores}.")
 
