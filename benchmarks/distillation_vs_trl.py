@@ -24,9 +24,9 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from raylm.utils.cores import count_cores
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
 STUDENT = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEACHER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 DATA = Path(__file__).parents[1] / "examples/data/words_answers.json"
