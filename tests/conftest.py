@@ -10,7 +10,8 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -58,6 +59,17 @@ def pytest_configure(config: pytest.Config) -> None:
     torch.set_num_threads(1)  # PyTorch was imported before OMP_NUM_THREADS was set
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # in the background of a script: servers would inherit it
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    _protect_root_logger()
+
+
+def _protect_root_logger() -> None:
+    """Keeps vLLM's server from emptying `caplog` for all later tests.
+
+    The server imports a module that sets the root logger and its handlers, including pytest's, to ERROR. That happens
+    only on the first import, so it's done here with a throwaway root logger.
+    """
+    with suppress(ModuleNotFoundError), mock.patch.object(logging, "root", logging.RootLogger(logging.WARNING)):
+        import_module("model_hosting_container_standards.logging_config")
 
 
 def make_environment_with_gpus() -> dict[str, str]:
@@ -100,15 +112,6 @@ def torch_state() -> Iterator[None]:
     torch.default_generator.manual_seed(0)
     yield
     torch.set_num_threads(1)
-
-
-@pytest.fixture(autouse=True)
-def root_log_level() -> Iterator[None]:
-    """Restores the log level of the root logger. vLLM changes it on import, and later tests would see no log lines."""
-    level = logging.root.level
-    yield
-    if logging.root.level != level:  # setting it clears every logger's cache
-        logging.root.setLevel(level)
 
 
 @pytest.fixture(scope="session")

@@ -3,15 +3,21 @@
 Most of the time of a test goes into starting Ray, vLLM or Python with PyTorch. So a test that uses one of `STARTS` is
 an integration test, and the files that use the same cluster or server run one after the other in one process, which
 starts it once. The cost: a test process cannot take over a part of such a group when it has nothing else to do.
+
+Where vLLM is not installed, the plugin also skips the tests that need it.
 """
 
+import os
 from collections import defaultdict
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
+
+from raylm.engines.installation import explain_missing_vllm
+from raylm.errors import MissingVllmError
 
 T = TypeVar("T")
 
@@ -22,6 +28,11 @@ STARTS = (*SHARED, "job_cluster", "hosts", "pool")
 MARKED_SUITES = ("gpu", "cuda_build", "slow", "integration")
 """Suites that have a marker. The first one that a test has is its suite; without any, the suite is `fast`."""
 SLOW_TIMEOUT_S = 1200
+STARTS_VLLM = ("shared_server", "vllm")
+"""Fixtures that imply the marker `needs_vllm`."""
+WHY_NO_VLLM = explain_missing_vllm()
+"""Empty if vLLM is installed. Read once, so a test that hides vLLM can't turn its own failure into a skip."""
+_SKIP_REASON = f"vLLM is not installed. {WHY_NO_VLLM}"
 
 
 class SharedProcesses:
@@ -62,6 +73,12 @@ def suite_of(item: pytest.Item) -> str:
     return "integration" if _fixtures(item) & set(STARTS) else "fast"
 
 
+def skip_without_vllm() -> None:
+    """Skips the rest of a test or module if vLLM is not installed."""
+    if WHY_NO_VLLM:
+        pytest.skip(_SKIP_REASON, allow_module_level=True)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=["fast", *MARKED_SUITES], help="run only this suite (default: all tests)")
 
@@ -71,7 +88,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
     config.addinivalue_line("markers", "gpu: needs a CUDA device")
     config.addinivalue_line("markers", "cuda_build: needs the packages of requirements/gpu.lock, but no GPU")
+    config.addinivalue_line("markers", "needs_vllm: skipped without vLLM, for example because a subprocess uses it")
     config.stash[_PROCESSES] = SharedProcesses()
+    if WHY_NO_VLLM and os.environ.get("RAYLM_TEST_REQUIRE_VLLM"):
+        raise pytest.UsageError(f"RAYLM_TEST_REQUIRE_VLLM is set, but {_SKIP_REASON}")
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
@@ -91,8 +111,34 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group(group))
         if suite_of(item) == "slow" and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
+        if WHY_NO_VLLM and (item.get_closest_marker("needs_vllm") or _fixtures(item) & set(STARTS_VLLM)):
+            item.add_marker(pytest.mark.skip(_SKIP_REASON))
     order = sorted(groups, key=lambda name: (name in SHARED, sum(map(_timeout_s, groups[name]))), reverse=True)
     items[:] = [item for name in order for item in groups[name]]
+
+
+class VllmAwareModule(pytest.Module):
+    """A test file that is skipped if it imports a vLLM that isn't installed."""
+
+    def collect(self) -> list[pytest.Item | pytest.Collector]:
+        with _skip_on_missing_vllm():
+            return list(super().collect())
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.Module:
+    return VllmAwareModule.from_parent(parent, path=module_path)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup() -> Generator[None, None, None]:
+    with _skip_on_missing_vllm():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    with _skip_on_missing_vllm():
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -112,6 +158,17 @@ def pytest_sessionfinish(session: pytest.Session) -> Generator[None, None, None]
         return (yield)
     finally:
         session.config.stash[_PROCESSES].close()
+
+
+@contextmanager
+def _skip_on_missing_vllm() -> Iterator[None]:
+    try:
+        yield
+    except (MissingVllmError, ModuleNotFoundError, pytest.Collector.CollectError) as error:
+        cause = error.__cause__ if isinstance(error, pytest.Collector.CollectError) else error
+        if isinstance(cause, MissingVllmError) or (isinstance(cause, ModuleNotFoundError) and cause.name == "vllm"):
+            skip_without_vllm()
+        raise
 
 
 def _fixtures(item: pytest.Item) -> set[str]:

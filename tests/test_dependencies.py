@@ -13,9 +13,6 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from raylm.engines.vllm_engine import load_engine
-from raylm.errors import ModelError
-
 ROOT = Path(__file__).parents[1]
 SOURCES = {path: path.read_text(encoding="utf-8") for path in (ROOT / "raylm").rglob("*.py")}
 
@@ -69,12 +66,6 @@ def test_no_file_says_to_install_raylm_by_name() -> None:
     paths = [path for path in paths if path.suffix in (".ipynb", ".jinja", ".md", ".py", ".toml", ".yaml")]
     paths += [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
     assert [path for path in paths if INSTALL_BY_NAME.search(path.read_text(encoding="utf-8"))] == []
-
-
-def test_without_vllm_the_error_names_the_extras(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "vllm", None)
-    with pytest.raises(ModelError, match=r"vLLM is not installed\. .* pip install -e '\.\[gpu\]'.* without a GPU"):
-        load_engine("m", dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
 
 LOAD_TWICE = """

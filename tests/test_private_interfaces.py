@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.suites import skip_without_vllm
 from tests.test_layers import FILES, ROOT, read_imports
 
 RAY_INTERNALS = Path("raylm/utils/ray_internals.py")
@@ -18,6 +19,7 @@ WEIGHT_SYNC = Path("raylm/rollouts/weight_sync.py")
 @functools.cache
 def list_vllm_exports() -> set[str]:
     """Returns the names in `vllm.__all__`, without importing vLLM."""
+    skip_without_vllm()
     spec = importlib.util.find_spec("vllm")
     assert spec is not None
     assert spec.origin is not None

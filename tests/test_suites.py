@@ -41,14 +41,21 @@ SUITES = {
 }
 
 
+def run_project(
+    folder: Path, files: dict[str, str], *options: str, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Writes the files, and runs pytest on them with these environment variables."""
+    for name, code in files.items():
+        (folder / name).write_text(code)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "RAYLM_TEST_"))}
+    environment |= {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **variables}
+    command = [sys.executable, "-m", "pytest", *options, "-p", "tests.suites"]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+
+
 def run_pytest(folder: Path, files: dict[str, str], *options: str) -> list[str]:
     """Returns the tests that ran, in order, along with each start and stop of their cluster."""
-    for name, code in {"conftest.py": CONFTEST, "events": "", **files}.items():
-        (folder / name).write_text(code)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    environment |= {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.suites", *options]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    done = run_project(folder, {"conftest.py": CONFTEST, "events": "", **files}, *options)
     assert done.returncode == 0, done.stdout
     return (folder / "events").read_text().splitlines()
 
@@ -74,6 +81,54 @@ def test_a_file_with_many_short_tests_starts_before_one_with_a_long_test(tmp_pat
         "test_b.py": "import pytest\npytestmark = pytest.mark.timeout(20)\ndef test_1(): pass\ndef test_2(): pass",
     }
     assert run_pytest(tmp_path, files) == ["1", "2", "long"]
+
+
+VLLM_TESTS = """
+import pytest
+from raylm import MissingVllmError
+
+@pytest.fixture
+def vllm(): pass
+@pytest.fixture
+def engine(): import vllm
+
+def test_setup(engine): pass
+def test_import(): import vllm
+def test_error(): raise MissingVllmError("m", "cannot be loaded.")
+def test_fixture(vllm): assert False
+@pytest.mark.needs_vllm
+def test_marker(): assert False
+def test_another_import(): import another_missing_package
+def test_unrelated(): pass
+"""
+VLLM_PROJECT = {
+    "hide_vllm.py": "import sys\nsys.modules['vllm'] = None\nsys.prefix = '.'",
+    "no-vllm.txt": "This CPU is too old.",
+    "test_a.py": "import hide_vllm, vllm",
+    "test_b.py": "import another_missing_package",
+    "test_c.py": VLLM_TESTS,
+}
+
+
+def test_without_vllm_only_the_tests_that_need_it_are_skipped(tmp_path: Path) -> None:
+    done = run_project(tmp_path, VLLM_PROJECT, "-p", "hide_vllm", "-rs", "--continue-on-collection-errors")
+    assert "1 failed, 1 passed, 6 skipped" in done.stdout
+    assert "1 error in" in done.stdout
+    assert done.stdout.count("SKIPPED") == done.stdout.count("vLLM is not installed. This CPU is too old.")
+
+
+@pytest.mark.needs_vllm
+def test_with_vllm_the_same_errors_are_failures(tmp_path: Path) -> None:
+    done = run_project(tmp_path, VLLM_PROJECT, "--continue-on-collection-errors", RAYLM_TEST_REQUIRE_VLLM="1")
+    assert "5 failed, 1 passed" in done.stdout
+    assert "3 errors in" in done.stdout
+
+
+def test_ci_refuses_to_run_without_vllm(tmp_path: Path) -> None:
+    assert "export RAYLM_TEST_REQUIRE_VLLM=1" in (ROOT / ".ci/run").read_text()
+    done = run_project(tmp_path, VLLM_PROJECT, "-p", "hide_vllm", RAYLM_TEST_REQUIRE_VLLM="1")
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "This CPU is too old." in done.stderr
 
 
 def test_a_fast_test_cannot_start_ray() -> None:

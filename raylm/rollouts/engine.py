@@ -17,6 +17,7 @@ from raylm.data.templates.reasoning import CompletionReader
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompts import collect_end_token_ids
 from raylm.engines.vllm_engine import (
+    check_vllm,
     derive_seed,
     load_engine,
     make_engine_environment,
@@ -27,7 +28,7 @@ from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
 from raylm.rollouts.agents.runner import LIMIT_REACHED, SEED_BITS, AgentOutcome, AgentRunner, Seeds
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.worker_log import log_actor_to_events
-from raylm.utils.cluster import get_results
+from raylm.utils.cluster import get_results, uses_local_ray
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -110,6 +111,8 @@ def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, ru
     import ray
 
     assert config.rollout is not None
+    if uses_local_ray():  # Ray keeps only the text of an error in an actor's constructor
+        check_vllm(config.model.path)
     options = config.rollout.engine
     environment = make_engine_environment(_CPU_CACHE_GIB, options, use_gpu=use_gpu)
     if not use_gpu:  # engines and workers take turns, so both use all cores; waiting threads must release them

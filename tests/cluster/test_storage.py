@@ -15,6 +15,7 @@ from raylm.runs.run_dir import RunDir
 from tests.cluster.conftest import Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, train_command
 from tests.conftest import PAIRS, write_conversations
+from tests.suites import skip_without_vllm
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
@@ -126,5 +127,6 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp
     assert json.loads(submit("killed")) == result
     assert download() == objects
 
+    skip_without_vllm()
     call("raylm", "deploy", result["run_dir"], "name=m", "host=0.0.0.0", "kv_cache_gib=0.1")
     assert json.loads(call("python", "-c", ASK))["usage"]["completion_tokens"] == 4

@@ -29,6 +29,7 @@ def three(hosts: Callable[..., Hosts], tmp_path_factory: pytest.TempPathFactory)
     return cluster
 
 
+@pytest.mark.needs_vllm
 def test_a_worker_trains_with_an_engine_on_another_host(three: Hosts) -> None:
     """The engine reserves no CPU and runs on h1. The worker cannot."""
     (three.shared / "rewards.py").write_text(REWARDS)
@@ -105,6 +106,7 @@ def test_a_preemption_notice_leads_to_a_checkpoint(three: Hosts) -> None:
     assert job.returncode == 0, output
 
 
+@pytest.mark.needs_vllm
 def test_a_replica_on_another_host_responds(three: Hosts) -> None:
     """Leaves Ray Serve running, so it comes last."""
     options = ["name=m", "host=0.0.0.0", "kv_cache_gib=0.1"]

@@ -19,6 +19,7 @@ from openai import OpenAI
 from raylm.runs.metrics import read_events, read_metrics
 from tests.conftest import command_line, is_running, make_environment_with_gpus
 from tests.ports import free_port
+from tests.suites import skip_without_vllm
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
@@ -86,6 +87,7 @@ def test_a_server_generates_what_zero_3_has_trained(use_gpu: bool, tmp_path: Pat
     assert {event["workers"] for event in read_events(tmp_path / "run") if "workers" in event} == {num_workers}
     assert "<tr><th>strategy</th><td>deepspeed" in Path(result["report"]).read_text()
 
+    skip_without_vllm()
     port = free_port()
     log = tmp_path / "serve.log"
     command = [RAYLM, "serve", result["export_dir"], "name=tuned", f"port={port}", "kv_cache_gib=0.1", "dtype=float32"]
@@ -124,6 +126,7 @@ def reward_length(completions: list[str], **_: Any) -> list[float]:
     [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=pytest.mark.gpu)],
     ids=["cpu", "gpu"],
 )
+@pytest.mark.needs_vllm
 def test_an_engine_samples_from_the_adapter_that_grpo_trains(use_gpu: bool, tmp_path: Path, ray_dir: Path) -> None:
     """With one GPU, the worker and the engine share it. The CPU case keeps this test working for the first GPU."""
     prompts = tmp_path / "prompts.jsonl"

@@ -276,6 +276,7 @@ def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.needs_vllm
 def test_generate_runs_as_a_job(submit: Submit, served_model_dir: Path, two_versions: Path, tmp_path: Path) -> None:
     """With an adapter, the completions match PEFT's merged model."""
     tokenizer = AutoTokenizer.from_pretrained(served_model_dir)

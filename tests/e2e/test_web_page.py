@@ -50,6 +50,7 @@ def click_and_wait(page: Page, button: str, command: str, state: str) -> None:
     assert card.locator(".badge").inner_text() == state, card.text_content()
 
 
+@pytest.mark.needs_vllm
 def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     ui_command = ["ui", str(runs), f"port={free_port()}", f"token_file={tmp_path}/token"]

@@ -18,6 +18,7 @@ from packaging.utils import canonicalize_name
 from tests.e2e.documentation import MODEL, ROOT, read_commands, read_files, read_snippets, use_tiny_model
 from tests.ports import free_port
 from tests.serving.servers import PLAIN
+from tests.suites import skip_without_vllm
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
@@ -86,6 +87,7 @@ def test_getting_started_runs_with_the_wheel(environment: dict[str, str], tmp_pa
             run("sh", "-c", command)
     assert (tmp_path / "runs/mine/report.html").is_file()
 
+    skip_without_vllm()
     port = free_port()
     url = f"http://127.0.0.1:{port}"
     (client,) = read_snippets(PAGE)

@@ -171,6 +171,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 
 
 @pytest.mark.slow
+@pytest.mark.needs_vllm
 def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, tmp_path: Path) -> None:
     total = rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"

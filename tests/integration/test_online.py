@@ -25,7 +25,7 @@ from tests import in_process
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
-pytestmark = pytest.mark.usefixtures("ray_cluster")
+pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.needs_vllm]
 
 REWARDS = """
 def vowels(prompts, completions, bonus):

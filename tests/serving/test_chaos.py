@@ -41,6 +41,7 @@ def count_answering_replicas(server: Running) -> int:
     return len({start for page in pages for start in re.findall(r"^process_start_time_seconds (\S+)", page, re.M)})
 
 
+@pytest.mark.needs_vllm
 def test_two_replicas_lose_only_the_requests_of_a_killed_replica_or_engine(
     served_model_dir: Path, tmp_path: Path
 ) -> None:

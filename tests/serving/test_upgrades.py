@@ -30,7 +30,7 @@ from tests.serving.servers import PLAIN, exported_metrics
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs_vllm]
 
 REQUEST = {"prompt": [5, 6, 7, 8, 9], "max_tokens": 48, "temperature": 0, "ignore_eos": True}
 

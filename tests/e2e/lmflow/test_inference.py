@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 
 
 @covers("run_vllm_inference.sh")
+@pytest.mark.needs_vllm
 def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, command: str) -> None:
     shell.run(command, "max_tokens=16", "token_ids=true")
     rows = [json.loads(line) for line in Path("data/inference_results.jsonl").read_text().splitlines()]
@@ -36,6 +37,7 @@ def test_batch_inference_samples_two_completions_from_the_nucleus(shell: Shell, 
 
 
 @covers("run_benchmark.sh")
+@pytest.mark.needs_vllm
 def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, command: str) -> None:
     results = json.loads(shell.run(command, "task_data=tasks", "--json"))["results"]
     tasks = {"arc_easy", "arc_challenge", "winogrande", "openbookqa", "piqa", "hellaswag", "siqa", "boolq", "gsm8k"}
@@ -72,6 +74,7 @@ def test_llama_cpp_gives_the_trained_answers_from_4_bits(shell: Shell, command: 
 
 
 @covers("run_vis_chatbot_gradio_minigpt4.sh")
+@pytest.mark.needs_vllm
 def test_the_response_depends_on_the_image(shell: Shell, command: str) -> None:
     processor = AutoProcessor.from_pretrained(VISION_MODEL)
     model = AutoModelForImageTextToText.from_pretrained(VISION_MODEL)

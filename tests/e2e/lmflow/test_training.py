@@ -226,6 +226,7 @@ def test_the_reward_model_scores_the_chosen_completions_higher(shell: Shell, com
 
 
 @covers("run_raft_align.sh")
+@pytest.mark.needs_vllm
 def test_raft_trains_on_the_best_completion_of_each_prompt(shell: Shell, command: str) -> None:
     shell.run(REWARD)
     run = shell.train(command, "training.max_steps=1")

@@ -125,6 +125,7 @@ def test_a_base_for_whose_class_vllm_has_no_lora_is_refused(adapter_root: Path, 
     resolve_adapters(ServeArgs.model_validate({**given, "engine": {"model_impl": "transformers"}}))
 
 
+@pytest.mark.needs_vllm
 def test_the_classes_without_lora_are_those_of_vllm() -> None:
     """Reads the source, because the import of these classes takes half a minute."""
     from raylm.models.lora.files import _WITHOUT_LORA
