@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
@@ -26,6 +27,7 @@ ALWAYS = _names(PROJECT["dependencies"])
 EXTRAS = {name: _names(texts) for name, texts in PROJECT["optional-dependencies"].items() if name != "dev"}
 
 
+@cache
 def _imported() -> dict[str, Path]:
     """Returns the third-party packages that raylm/ imports, also inside functions, each with a file that imports it."""
     found: dict[str, Path] = {}
@@ -51,6 +53,13 @@ def test_every_import_is_declared_or_guarded_by_an_error_that_names_its_extra() 
         if not names & ALWAYS and not extras & named:
             faults.append(f"{path} imports {package}, which only these extras install: {extras or 'none'}")
     assert not faults
+
+
+def test_every_dependency_is_used() -> None:
+    distributions = packages_distributions()
+    imported = {canonicalize_name(name) for package in _imported() for name in distributions.get(package, [])}
+    # For Transformers' device_map, Starlette's uploads and PyTorch's SummaryWriter.
+    assert ALWAYS - imported == {"accelerate", "python-multipart", "tensorboard"}
 
 
 INSTALL_BY_NAME = re.compile(r"""(pip\s+install|uv\s+add)(\s+(#|-\S+))*\s+['"]?raylm(?![\w/-])""")

@@ -36,7 +36,7 @@ def check_gpu(where: str, alternative: str = "") -> None:
     elif torch.version.cuda:
         remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: from version 580 on for CUDA 13."
     else:
-        remedy = "It is the build for CPUs: run `make setup` on a machine with a GPU, on all nodes."
+        remedy = "It is the build for CPUs: on every node, delete .venv and run `make setup DEVICE=gpu`."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
 
 
