@@ -187,6 +187,7 @@ def test_4_bit_weights_never_run_in_float32(
     "settings",
     [{"format": "pack-quantized"}, {"format": "float-quantized"}, {"quant_method": "awq"}, {"quant_method": "fp8"}],
 )
+@pytest.mark.needs_vllm
 def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
     settings: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
