@@ -42,8 +42,9 @@ flash-attn: setup
 		$(BIN)/pip install --disable-pip-version-check --no-deps --no-build-isolation \
 		$(shell grep -o 'flash-attn==[^"]*' pyproject.toml)
 
+# By default, PyTorch's threads spin while they wait, which makes the comparison many times slower on a busy machine.
 quickstart: setup
-	@$(BIN)/python examples/quickstart.py
+	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python examples/quickstart.py
 
 test: setup-dev
 	$(PYTEST) --suite fast $(PARALLEL) $(ARGS)
@@ -94,7 +95,7 @@ $(DOCS_STAMP): requirements/docs.lock
 # Without --clean, Zensical would keep the Python API of its cache after a docstring has changed.
 docs: $(DOCS_STAMP)
 	$(DOCS_VENV)/bin/python website/pages.py
-	$(DOCS_VENV)/bin/zensical build --config-file website/zensical.toml --clean --strict
+	PYTHONPATH="$(CURDIR)" $(DOCS_VENV)/bin/zensical build --config-file website/zensical.toml --clean --strict
 	@echo "To read the site at http://127.0.0.1:8400: python3 -m http.server -b 127.0.0.1 -d website/build/site 8400"
 
 bench: setup-dev
