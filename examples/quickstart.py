@@ -10,7 +10,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import openai
-import ray
 from examples_support import GENERAL, IDENTITY, print_comparison  # in this folder
 
 import raylm
@@ -39,7 +38,7 @@ def main() -> None:
 
 def train() -> None:
     conversations = json.loads((HERE / "data/identity.json").read_text())["instances"]
-    with raylm.connect():  # starts a local Ray, unless this is a job on a cluster
+    with raylm.connect() as ray:  # starts a local Ray, unless this is a job on a cluster
         dataset = ray.data.from_items(conversations, override_num_blocks=1)
         config = {
             "model": {"path": BASE},
