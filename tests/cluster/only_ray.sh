@@ -10,8 +10,8 @@ python=$(realpath "$VENV")/bin/python
 work=$(mktemp -d)
 trap 'kill $(jobs -p); wait; rm -rf "$work"' EXIT
 
-"$python" -m venv "$work/ray"
-"$python" -m uv pip install --quiet --no-config --compile-bytecode --python "$work/ray" "ray[serve]==2.60.0"
+"$python" -m venv "$work/venv"
+"$python" -m uv pip install --quiet --no-config --compile-bytecode --python "$work/venv" "ray[serve]==2.60.0"
 "$python" -c "from tests.tiny import *; build_tiny_model(Path('$work/tiny'))"
 read -r gcs dashboard agent client http < <("$python" -c "from tests.ports import *; print(*(free_port() for _ in range(5)))")
 
@@ -30,7 +30,7 @@ cp -r jobs examples/tickets.csv "$work/project" # without raylm/, which would hi
 
 cd "$work"
 RAY_AUTH_TOKEN=$("$python" -c "import secrets; print(secrets.token_hex())")
-export PATH=$work/ray/bin:/usr/bin:/bin RAY_TMPDIR=$work RAY_AUTH_MODE=token RAY_AUTH_TOKEN
+export PATH=$work/venv/bin:/usr/bin:/bin RAY_TMPDIR=$work RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 ray start --head --block --disable-usage-stats --num-cpus=4 --num-gpus=0 --port="$gcs" --dashboard-port="$dashboard" \
     --dashboard-agent-listen-port="$agent" --ray-client-server-port="$client" --min-worker-port=0 --max-worker-port=0 >ray.log &
 address=http://127.0.0.1:$dashboard
