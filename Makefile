@@ -108,4 +108,4 @@ lock:
 	@PATH="$(abspath $(BIN)):$$PATH" bash requirements/lock.sh
 
 clean:
-	rm -rf $(VENV) $(CUDA_VENV) $(RAY_DIR) runs .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache
+	rm -rf $(VENV) $(CUDA_VENV) $(RAY_DIR) .pytest_cache .ruff_cache .mypy_cache $(DOCS_VENV) website/build website/.cache
