@@ -12,8 +12,10 @@ trap 'kill $(jobs -p); wait; rm -rf "$work"' EXIT
 
 "$python" -m venv "$work/venv"
 "$python" -m uv pip install --quiet --no-config --compile-bytecode --python "$work/venv" "ray[serve]==2.60.0"
-"$python" -c "from tests.tiny import *; build_tiny_model(Path('$work/tiny'))"
-read -r gcs dashboard agent client http < <("$python" -c "from tests.ports import *; print(*(free_port() for _ in range(5)))")
+"$python" -c "from tests.tiny import *; build_tiny_model(Path('$work/tiny'), hidden_size=128)" # vLLM needs large heads
+# The ports stay reserved while this process lives.
+coproc PORTS { exec "$python" -u -c "from tests.ports import *; print(*(free_port() for _ in range(5))); input()"; }
+read -r gcs dashboard agent client http <&"${PORTS[0]}"
 
 "$python" -m pip wheel --quiet --no-deps --wheel-dir "$work/raylm" .
 grep -hv '^ray==' requirements/cpu.lock requirements/vllm-cpu.lock >"$work/raylm/requirements.txt"
