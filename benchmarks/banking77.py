@@ -1,83 +1,74 @@
-"""Measures how well the default settings learn a small real task: naming the intent of a bank customer's question.
+"""Compares LoRA, LISA and full fine-tuning on a small real task: naming the intent of a bank customer's question.
 
-It uses every eighth of Banking77's intents (arXiv:2003.04807) and every second row: 632 to train and 200 to test. The
-run sets only the data file, the model, a system prompt and the method. The script fails if fewer than 80% of the
-exported model's answers match exactly. The last line of stdout is one JSON object.
+It runs the worked example of docs/banking77.md, and fails if LoRA gets fewer than 75% of the test questions right. The
+last line of stdout is one JSON object.
 
-    python benchmarks/banking77.py FOLDER [--method lora] [--model HuggingFaceTB/SmolLM2-135M-Instruct]
+    python benchmarks/banking77.py FOLDER
 """
 
 import argparse
-import csv
 import json
+import shutil
+import subprocess
+import sys
 import tempfile
+import time
+from contextlib import chdir
 from pathlib import Path
 
-from transformers import AutoModelForCausalLM, AutoTokenizer
-
 import raylm
+from raylm.evaluation.report import TaskResult
 
-SYSTEM_PROMPT = "Name the intent."
-MIN_ACCURACY = 0.8
-BATCH_SIZE = 25
-MAX_NEW_TOKENS = 24
+EXAMPLE = Path(__file__).parents[1] / "examples/banking77"
+BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
+METHODS = ("lora", "lisa", "full")
+MIN_ACCURACY = 0.75
 
 
 def main() -> None:
-    """Trains a model, and counts its correct answers on the test rows."""
+    """Trains with each method, and evaluates the results and the base model."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="folder with train.csv and test.csv")
-    parser.add_argument("--method", default="lora", help="default: lora")
-    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    options = parser.parse_args()
-    train_rows = read_rows(options.data / "train.csv")
-    test_rows = read_rows(options.data / "test.csv")
-    with tempfile.TemporaryDirectory() as scratch:
-        file = Path(scratch, "intents.jsonl")
-        file.write_text("".join(json.dumps(row) + "\n" for row in train_rows))
-        run = raylm.train(
-            {
-                "model.path": options.model,
-                "data.train": file,
-                "data.system": SYSTEM_PROMPT,
-                "training.method": options.method,
-                "run.dir": Path(scratch, "run"),
-            }
-        )
-        assert run.export_dir is not None
-        answers = generate_answers(run.export_dir, [row["prompt"] for row in test_rows])
-    num_matches = sum(answer == row["response"] for answer, row in zip(answers, test_rows, strict=True))
-    result = {
-        "training rows": len(train_rows),
-        "examples per step": run.data["examples_per_step"],
-        "steps": run.steps,
-        "test rows": len(test_rows),
-        "exact matches": num_matches,
+    data = parser.parse_args().data.resolve()
+    with tempfile.TemporaryDirectory() as scratch, chdir(scratch):
+        subprocess.run([sys.executable, EXAMPLE / "prepare.py", data], check=True)
+        shutil.copy(EXAMPLE / "tasks.yaml", ".")
+        table = {"base": describe(evaluate(BASE, system=Path("base_prompt.txt").read_text()), minutes=0)}
+        results = {}
+        for method in METHODS:
+            minutes = train(method)
+            results[method] = evaluate(f"runs/{method}", against=None if method == "lora" else "runs/lora")
+            table[method] = describe(results[method], minutes)
+    print(json.dumps(table))
+    if results["lora"].scores["lora"].value < MIN_ACCURACY:
+        raise SystemExit(f"LoRA got fewer than {MIN_ACCURACY:.0%} of the questions right.")
+
+
+def train(method: str) -> float:
+    """Runs `raylm train`, and returns its wall time in minutes, including startup and export."""
+    started = time.monotonic()
+    settings = [f"training.method={method}", f"run.dir=runs/{method}"]
+    subprocess.run([Path(sys.executable).with_name("raylm"), "train", EXAMPLE / "train.yaml", *settings], check=True)
+    return (time.monotonic() - started) / 60
+
+
+def evaluate(model: str, **settings: str | None) -> TaskResult:
+    """Prints what `raylm evaluate` would, and returns the exact match on the test questions."""
+    evaluation = raylm.evaluate({"model": model, "tasks": "tasks.yaml", **settings})
+    print(evaluation, flush=True)
+    return evaluation.results[0]
+
+
+def describe(result: TaskResult, minutes: float) -> dict[str, str | float]:
+    """Returns a model's row of the table."""
+    *_, score = result.scores.values()
+    return {
+        "test rows": result.rows,
+        "exact match": f"{score.value:.1%}",
+        "95% interval": f"{score.low:.1%} to {score.high:.1%}",
+        "compared with LoRA": result.verdict,
+        "minutes to train": round(minutes, 1),
     }
-    print(json.dumps(result))
-    if num_matches < MIN_ACCURACY * len(test_rows):
-        raise SystemExit(f"Fewer than {MIN_ACCURACY:.0%} of the answers match.")
-
-
-def read_rows(file: Path) -> list[dict[str, str]]:
-    """Returns every second row of every eighth intent in alphabetical order."""
-    with file.open(newline="", encoding="utf-8") as lines:
-        rows = [{"prompt": row["text"], "response": row["category"]} for row in csv.DictReader(lines)]
-    intents = sorted({row["response"] for row in rows})[::8]
-    return [row for row in rows if row["response"] in intents][::2]
-
-
-def generate_answers(model_dir: str, questions: list[str]) -> list[str]:
-    """Returns greedy completions from transformers. The exported chat template adds the system prompt."""
-    tokenizer = AutoTokenizer.from_pretrained(model_dir, padding_side="left")
-    model = AutoModelForCausalLM.from_pretrained(model_dir, dtype="float32")
-    answers = []
-    for start in range(0, len(questions), BATCH_SIZE):
-        chats = [[{"role": "user", "content": question}] for question in questions[start : start + BATCH_SIZE]]
-        inputs = tokenizer.apply_chat_template(chats, add_generation_prompt=True, padding=True, return_tensors="pt")
-        output = model.generate(**inputs, do_sample=False, max_new_tokens=MAX_NEW_TOKENS)
-        answers += tokenizer.batch_decode(output[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True)
-    return [answer.strip() for answer in answers]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The comparisons with which docs/benchmarks.md begins. Not a benchmark: measure.py writes the page from this table."""
+"""The comparisons at the top of docs/benchmarks.md. Not a benchmark: measure.py writes the page from this table."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -49,10 +49,10 @@ HEADLINES = (
         quantity="pairs/s",
         better="higher",
         other="TRL",
-        measured="Both train a Llama with 45M parameters on the same preference pairs of different lengths, four per "
+        measured="Both train a 45M-parameter Llama on the same preference pairs of different lengths, four per "
         "step.",
         depends_on_cpu="partly",
-        reason="TRL pads the shorter completion and computes each prompt twice on any device. Only on a CPU, it also "
+        reason="TRL pads the shorter completion and computes each prompt twice on any device. On a CPU, it also "
         "runs the output layer on prompts and padding, and this layer is more than half of this model.",
     ),
     Headline(
@@ -64,12 +64,12 @@ HEADLINES = (
         measured="In a step, SmolLM2-135M generates 8 completions of up to 24 tokens for each of 8 prompts, and a LoRA "
         "adapter is trained on them.",
         depends_on_cpu="partly",
-        reason="raylm generates with vLLM, and TRL with Transformers here, but on a GPU it can use vLLM too. Only on a "
-        "CPU, TRL runs the output layer on prompts. On any device, its training computes a prompt once per "
+        reason="raylm generates with vLLM, and TRL with Transformers here, but on a GPU it can use vLLM too. On a "
+        "CPU, TRL also runs the output layer on prompts. On any device, its training computes a prompt once per "
         "completion, and raylm's shares it.",
     ),
     Headline(
-        title="Memory of LISA",
+        title="LISA memory",
         script="lisa_memory",
         quantity="MiB of weights, gradients and optimizer state",
         better="lower",
@@ -81,7 +81,7 @@ HEADLINES = (
         reason="Frozen blocks have no gradients and no optimizer state on any device. Activations are not counted.",
     ),
     Headline(
-        title="Speed of LISA",
+        title="LISA speed",
         script="lisa_memory",
         quantity="tokens/s",
         better="higher",
@@ -90,7 +90,7 @@ HEADLINES = (
         measured="raylm trains SmolLM2-135M on about 200 tokens per step, with LISA on 2 of 30 blocks, or with LoRA of "
         "rank 128.",
         depends_on_cpu="no",
-        reason="LISA has no products with adapters on any device. Their share of a step is smaller with a lower rank "
+        reason="LISA skips the adapters' matmuls on any device. They take less of a step with a lower rank "
         "or a wider model.",
     ),
     Headline(
@@ -99,8 +99,8 @@ HEADLINES = (
         quantity="CPU seconds per pass",
         better="lower",
         other="PEFT",
-        measured="Both run a forward and a backward pass through 16 experts of the size of Qwen3-30B-A3B's, with "
-        "adapters of rank 2.",
+        measured="Both run a forward and a backward pass through 16 experts as large as Qwen3-30B-A3B's, with "
+        "rank-2 adapters.",
         depends_on_cpu="no",
         reason="On any device, PEFT adds the adapters to a copy of all experts and computes the full gradient of this "
         "copy. raylm multiplies by the small matrices.",
@@ -111,7 +111,7 @@ HEADLINES = (
         quantity="questions/s",
         better="higher",
         other="lm-eval",
-        measured="Both score the choices of 60 questions of ARC-Easy with SmolLM2-135M, lm-evaluation-harness at the "
+        measured="Both score 60 ARC-Easy questions with SmolLM2-135M, lm-evaluation-harness at the "
         "fastest of three batch sizes.",
         depends_on_cpu="partly",
         reason="On any device, raylm computes a question once for all its choices, without padding, and logits only "
@@ -143,7 +143,7 @@ HEADLINES = (
         "tokens per second to pass on.",
     ),
     Headline(
-        title="Start of a server",
+        title="Server startup",
         script="serve_overhead",
         quantity="seconds to start",
         better="lower",

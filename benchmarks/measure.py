@@ -73,15 +73,14 @@ MARGIN = 1.05
 INTRODUCTION = """\
 # Benchmarks
 
-All measurements ran on CPUs with small models. Nothing has run on a GPU yet: `make bench-gpu` measures one. The speed
-of machines varies, so compare ratios, not absolute speeds. `make bench` writes this page.
+These benchmarks ran on CPUs with small models, so compare the ratios rather than the absolute speeds. `make bench`
+regenerates this page, and `make bench-gpu` measures your own GPU.
 
 ## Comparisons
 
-Each comparison has three rounds, in which the two sides take turns in alternating order. Models compute in fp32 on both
-sides. The numbers are medians. The ratio is raylm's number divided by the other one of the same round, and the winner
-is at least 5 % better in all rounds. A difference that depends on a CPU would not carry over to a GPU. That column
-follows from the code of both sides, and is not measured.
+Each comparison runs three rounds in fp32, alternating which side goes first, and reports medians. The ratio is raylm's
+number divided by the other side's, and a winner has to be at least 5% better in every round. The last column says
+whether the difference would disappear on a GPU. It comes from reading both sides' code, not from a measurement.
 """
 GPU_ESTIMATE = """## On a GPU: an estimate
 
@@ -89,7 +88,7 @@ GPU_ESTIMATE = """## On a GPU: an estimate
 keeps its weights in fp32. Compared with a bf16 model with Liger, as in a tuned TRL run, expect a step to take about 1.2
 times as long with LoRA, and 1.6 times as long with full fine-tuning.
 
-| Llama 3 8B, 2,048 tokens | memory traffic outside the large products | H100 | RTX 4090 |
+| Llama 3 8B, 2,048 tokens | memory traffic outside the large matmuls | H100 | RTX 4090 |
 |---|---|---|---|
 | LoRA, raylm | 360 GB | 252 ms | 972 ms |
 | LoRA, raylm if it kept PEFT's input cast | 404 GB | 267 ms | 1,021 ms |
@@ -104,8 +103,8 @@ loss, the optimizer and communication.
 DETAILS = """\
 ## All results
 
-Each section is a script in `benchmarks/`, whose first lines describe the measurement. A result describes the commit on
-which it was measured. Results without a range are mostly from one short round, so they are noisy.
+Each section is a script in `benchmarks/`, whose docstring describes the method. Results without a range mostly come from
+one short round, so they're noisy.
 """
 
 
@@ -182,7 +181,7 @@ def page() -> str:
 
 def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
     """Returns the table of the comparisons, and a paragraph for each."""
-    table = "| | measured | raylm | compared with | ratio (range) | winner | depends on a CPU |\n" + "|---" * 7 + "|\n"
+    table = "| | measured | raylm | compared with | ratio (range) | winner | CPU-specific |\n" + "|---" * 7 + "|\n"
     paragraphs = []
     unmeasured = list_unmeasured()
     for headline in HEADLINES:

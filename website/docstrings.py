@@ -5,7 +5,8 @@ import textwrap
 
 import griffe
 
-_PAGE = re.compile(r"(?<![\w`/])docs/([\w-]+\.md(?:#[\w-]+)?)")
+from website.pages import link_named_pages
+
 _ARGUMENT = re.compile(r"(?<=\.)\n+([a-z_]+): ")
 """A line `name: description`. Markdown would join it with the previous line, and Griffe would make a box of it."""
 _EXAMPLE = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
@@ -17,16 +18,15 @@ class Docstrings(griffe.Extension):
     def on_instance(self, *, obj: griffe.Object, **_: object) -> None:
         """Changes the docstring of a module, class, function or attribute."""
         if obj.docstring:
-            text = _PAGE.sub(r"[\g<0>](\1)", obj.docstring.value)
+            text = link_named_pages(obj.docstring.value)
             text = _ARGUMENT.sub(r"\n\n`\1`: ", text)
             obj.docstring.value = _EXAMPLE.sub(_format_example, text)
 
     def on_class_members(self, *, cls: griffe.Class, **_: object) -> None:
-        """Keeps only the settings of a configuration class. Its methods are internal."""
+        """Drops a configuration class's members. The settings reference has its fields, and its methods are internal."""
         if cls.path.startswith("raylm.config."):
-            for name, member in list(cls.members.items()):
-                if not member.is_attribute or "instance-attribute" not in member.labels or not member.annotation:
-                    cls.del_member(name)
+            for name in list(cls.members):
+                cls.del_member(name)
 
 
 def _format_example(match: re.Match[str]) -> str:

@@ -20,8 +20,7 @@ _CODE_OR_LINK = re.compile(
 )
 """A code block, inline code, or the path of a relative link. Code is matched so that links in it are skipped."""
 _API_NAME = re.compile(r"^\| `(raylm\.\w+)`", re.MULTILINE)
-_NAMED_PAGE = re.compile(r"(?<![\w/])docs/([a-z0-9-]+\.md(?:#[\w-]+)?)")
-"""Only lowercase names, because docs/from-TOOL.md stands for several pages."""
+_NAMED_PAGE = re.compile(r"(?<![\w`/])docs/([a-z0-9-]+\.md(?:#[\w-]+)?)")
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 
 
@@ -53,6 +52,17 @@ def write_pages(root: Path, output: Path) -> None:
         else:
             page.write_text(_render_file(source, root), encoding="utf-8")
             shutil.copyfile(source, page.with_name(source.name))
+
+
+def link_named_pages(text: str) -> str:
+    """Turns each `docs/NAME.md` in a docstring into a link that shows the page's title."""
+
+    def link(match: re.Match[str]) -> str:
+        page = ROOT / "docs" / match[1].partition("#")[0]
+        title = page.read_text(encoding="utf-8").splitlines()[0].removeprefix("# ")
+        return f"[{title}]({match[1]})"
+
+    return _NAMED_PAGE.sub(link, text)
 
 
 def render_named_pages(root: Path) -> str:
@@ -101,6 +111,8 @@ def _adapt_markdown(text: str, source: Path) -> str:
     text = _CODE_OR_LINK.sub(lambda match: match[0].replace("\\|", "|") if match["ticks"] else match[0], text)
     if source.name == "python-api.md":
         return "".join(map(_add_docstrings, re.split(r"(?m)^(?=## )", text)))
+    if source.name == "configuration.md":
+        return link_named_pages(text)
     return text
 
 
@@ -118,14 +130,14 @@ def _list_files(folder: Path) -> list[Path]:
 
 def _render_folder(folder: Path, files: list[Path], root: Path) -> str:
     items = "".join(f"- [`{file.relative_to(folder)}`]({_format_link(folder, file, root)})\n" for file in files)
-    return f"{_NOT_SEARCHED}# `{folder.relative_to(root)}/`\n\nA folder of raylm's repository.\n\n{items}"
+    return f"{_NOT_SEARCHED}# `{folder.relative_to(root)}/`\n\nA folder in raylm's repository.\n\n{items}"
 
 
 def _render_file(file: Path, root: Path) -> str:
     text = file.read_text(encoding="utf-8")
     body = _render_notebook(text) if file.suffix == ".ipynb" else _render_code(text, file.suffix[1:] or file.name)
     download = f'<a href="{file.name}" download>Download it</a>'
-    return f"{_NOT_SEARCHED}# `{file.relative_to(root)}`\n\nA file of raylm's repository. {download}.\n\n{body}\n"
+    return f"{_NOT_SEARCHED}# `{file.relative_to(root)}`\n\nA file in raylm's repository. {download}.\n\n{body}\n"
 
 
 def _render_notebook(text: str) -> str:

@@ -3,6 +3,7 @@ marks its answers."""
 
 import json
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from tests.tiny import build_tiny_model
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.name != "tasks.yaml")
 EXAMPLES.remove(ROOT / "examples/vision/sft.yaml")  # needs another model: tests/integration/test_vision.py
+EXAMPLES.remove(ROOT / "examples/banking77/train.yaml")  # needs its data, see below
 EXAMPLES = [path for path in EXAMPLES if path.parent.name != "recipes"]  # see test_model_recipes.py
 TOOLS = ROOT / "examples/alignment/tools.yaml"
 
@@ -67,6 +69,21 @@ def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     check_run(config)
     with pytest.raises(ConfigError, match=r"has tools, but .* such as qwen3"):
         check_run(load_config(TrainConfig, TOOLS, overrides | {"data.template": "auto"}))
+
+
+def test_the_banking_example_prepares_data_that_its_run_can_use(
+    tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for split in ("train", "test"):
+        rows = "".join(f"{split} question {index},intent_{index % 9}\n" for index in range(9 * 40))
+        Path(f"{split}.csv").write_text(f"text,category\n{rows}")
+    monkeypatch.setattr("sys.argv", ["prepare.py", "."])
+    runpy.run_path(str(ROOT / "examples/banking77/prepare.py"), run_name="__main__")
+    assert Path("train.jsonl").read_text().count("train question") == 2 * 30
+    assert Path("test.jsonl").read_text().count("test question") == 2 * 20
+    assert Path("base_prompt.txt").read_text().endswith("intent_0, intent_8.")
+    assert raylm.plan(ROOT / "examples/banking77/train.yaml", {"model.path": str(tiny)}, tokens_per_second=1000.0).fits
 
 
 def test_each_method_and_strategy_has_one() -> None:
