@@ -179,7 +179,7 @@ def storage_problem(folder: str, token: str) -> str | None:
     try:
         system, path = resolve_filesystem(folder)
         if system.get_file_info(f"{path}/{token}").type == fs.FileType.NotFound:
-            return "is not the folder that the driver has"
+            return "is not the same folder as on the driver"
         own = f"{path}/{token}-{uuid.uuid4().hex}"
         with system.open_output_stream(own) as file:
             file.write(bytes(2**20))
@@ -322,7 +322,7 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
     """Yields the faults of a node: whether it would break a run, and what to do."""
     name = node["NodeManagerHostname"]
     if "error" in report:
-        yield True, f"{name} runs no tasks: {report['error']}. Submit this check as a Ray job, or restart Ray there."
+        yield True, f"{name} can't run tasks: {report['error']}. Submit this check as a Ray job, or restart Ray there."
         return
     if report["storage"]:
         remedy = "Mount the same file system there on all nodes, with write access."
@@ -330,7 +330,7 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
     if report["free"] is not None and report["free"] < GIB:
         yield True, f"{name}: run.dir has less than 1 GiB free. Delete old runs, or use a larger volume."
     if report["tmp_used"] > 0.95:
-        yield True, f"{name}: {tempfile.gettempdir()} is almost full, so Ray stores no data. Delete files there."
+        yield True, f"{name}: {tempfile.gettempdir()} is almost full, so Ray can't store data. Delete files there."
     different = [
         f"{key} {value} (driver: {expected[key]})"
         for key, value in report["versions"].items()
@@ -338,15 +338,13 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
     ]
     if different:
         remedy = "Use one image for all nodes, or install requirements/*.lock on each."
-        yield True, f"{name} has other versions: {join_names(different)}. {remedy}"
+        yield True, f"{name} has different versions: {join_names(different)}. {remedy}"
     if node["Resources"].get("GPU") and not report["cuda_works"]:
-        remedy = "Install requirements/gpu.lock and a driver for its CUDA, on a T4 or a newer GPU."
+        remedy = "Install requirements/gpu.lock and a driver that supports its CUDA version. Use a T4 or newer GPU."
         yield True, f"{name}: PyTorch (CUDA: {report['cuda']}) cannot use the GPUs {report['gpus']}. {remedy}"
     if report["shm"] < node["Resources"].get("object_store_memory", 0):
         is_serious = node["Resources"].get("GPU", 0) > 1 and report["shm"] < GIB
-        reason = (
-            "NCCL needs more for several GPUs" if is_serious else "Ray then stores objects on the disk, which is slow"
-        )
+        reason = "NCCL needs more for multi-GPU runs" if is_serious else "Ray will store objects on disk, which is slow"
         yield is_serious, f"{name}: /dev/shm is small; {reason}. Start the container with a larger --shm-size."
 
 

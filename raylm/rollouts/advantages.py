@@ -7,8 +7,8 @@ _EPSILON = 1e-4
 
 
 def penalize_length(rewards: np.ndarray, lengths: np.ndarray, *, max_tokens: int, overlong_tokens: int) -> np.ndarray:
-    """Lowers the rewards of long completions: linearly by up to 1 within the last `overlong_tokens` tokens before the
-    limit.
+    """Penalizes long completions. The penalty grows linearly from 0 to 1 over the last `overlong_tokens` tokens before
+    the limit.
 
     lengths: number of tokens of each completion. Source: DAPO, arXiv:2503.14476, Eq. 13.
     """
@@ -18,8 +18,7 @@ def penalize_length(rewards: np.ndarray, lengths: np.ndarray, *, max_tokens: int
 
 
 def has_signal(rewards: np.ndarray) -> np.ndarray:
-    """Returns whether the rollouts of each prompt have different rewards, (prompts,) bool. Without a difference, there
-    is no gradient."""
+    """Returns whether each prompt's rollouts differ in reward, (prompts,) bool. Equal rewards give no gradient."""
     is_scored = np.isfinite(rewards)
     highest = np.where(is_scored, rewards, -np.inf).max(1)
     lowest = np.where(is_scored, rewards, np.inf).min(1)

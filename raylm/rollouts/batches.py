@@ -19,7 +19,7 @@ from raylm.rollouts.advantages import compute_advantages, has_signal, select_bes
 def build_step_batches(
     table: pa.Table, step: int, config: TrainConfig, options: PassOptions, *, rank: int
 ) -> list[PackedBatch]:
-    """Returns a rank's micro-batches of a step. All ranks get the same number.
+    """Returns a rank's micro-batches for a step. All ranks get the same number.
 
     table: the generation batch of the step (ROLLOUT_SCHEMA). Rollouts with an advantage of 0 are only needed for a KL
         term.
@@ -77,8 +77,8 @@ def build_step_batches(
 
 
 def index_rollouts(rows: pa.Table) -> tuple[np.ndarray, np.ndarray]:
-    """Returns the index of the rollout of each row of ROLLOUT_SCHEMA, (rows,), and the first row of each rollout,
-    (rollouts,). A conversation can have several rows."""
+    """Returns each ROLLOUT_SCHEMA row's rollout index, (rows,), and each rollout's first row, (rollouts,). A
+    conversation can span several rows."""
     keys = np.stack([rows["group"].to_numpy(), rows["sample"].to_numpy()])
     is_first = np.append(True, (np.diff(keys) != 0).any(0))
     return is_first.cumsum() - 1, np.flatnonzero(is_first)

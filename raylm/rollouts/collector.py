@@ -1,4 +1,4 @@
-"""Collects the generation batches of online training: prompts -> rollouts -> rewards -> a file.
+"""Collects generation batches for online training: prompts -> rollouts -> rewards -> a file.
 
 A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 
@@ -12,7 +12,7 @@ A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 A resumed run reads the file, so it repeats its steps exactly and generates no rollout twice. The cost is about 12 bytes
 per token on disk. Until the batch is complete, each finished rollout is appended to a file `partial-…`, so neither a
 killed run nor a failed reward function loses any. A resumed run scores these rollouts again, and repeats the
-conversations that have failed. Batches of other code or other weights are set aside before it starts (origin.py).
+conversations that have failed. Batches from different code or weights are set aside before it starts (origin.py).
 """
 
 import hashlib
@@ -86,7 +86,7 @@ rewards: reward of each source.
 reward: their weighted sum, NaN without a reward.
 status, problem: see Score.
 agent_failed: whether the agent or the environment did not finish the conversation.
-attempt: number of the attempt that has generated it (runs/attempts.py).
+attempt: number of the attempt that generated it (runs/attempts.py).
 """
 
 
@@ -156,7 +156,7 @@ class RolloutCollector:
         """Seconds since the start by phase: weights, generation, rewards."""
 
     def start(self) -> torch.dtype:
-        """Waits until the engines have started. Returns the data type in which they need the trained weights."""
+        """Waits for the engines to start, and returns the dtype they expect for weights."""
         dtype = self._engines.start() if self._has_engines else torch.float32
         return torch.float32 if self._config.method.merges else dtype
 
@@ -168,8 +168,8 @@ class RolloutCollector:
         return read_rollout_table(path) if path.is_file() else ROLLOUT_SCHEMA.empty_table()
 
     def collect(self, number: int, weights: PolicyWeights) -> pa.Table:
-        """Generates, scores and records a generation batch, or the steps that its record lacks. Several threads can
-        collect different batches.
+        """Generates, scores and records a generation batch, skipping steps that are already recorded. Threads can
+        collect different batches concurrently.
 
         Raises ConfigError if too many rollouts have no reward, and CheckpointError with `rollout.replay`.
         """
@@ -182,7 +182,7 @@ class RolloutCollector:
             )
             raise CheckpointError(
                 self._rollout_config.replay,
-                f"has the rollouts of {format_count(count, 'step')}, fewer than this run.",
+                f"has rollouts for only {format_count(count, 'step')}, but this run needs more.",
                 f"Set training.max_steps={count}, and continue with training.resume=auto.",
             )
         with self._measure("weights"):
@@ -218,8 +218,8 @@ class RolloutCollector:
         return table
 
     def evaluate(self, weights: PolicyWeights, num_steps: int) -> dict[str, float]:
-        """Returns the mean reward and length of the greedy rollouts of the evaluation prompts, and the fractions
-        without a reward. num_steps: of the run. Raises ConfigError if too many rollouts have no reward."""
+        """Returns the mean reward, mean length and unscored fractions of greedy rollouts on the validation prompts.
+        num_steps: the run's length. Raises ConfigError if too many rollouts have no reward."""
         assert self._evaluation is not None
         self._engines.load(weights)
         prompts = fetch_prompts(self._evaluation, range(len(self._evaluation.lengths)))
@@ -236,7 +236,7 @@ class RolloutCollector:
         }
 
     def close(self) -> None:
-        """Ends the processes of engines and rewards."""
+        """Stops the engine and reward processes."""
         if self._has_engines:
             self._engines.close()
             self._rewards.close()

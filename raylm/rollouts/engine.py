@@ -63,28 +63,28 @@ class Rollout(NamedTuple):
     """Its tokens. There are several sequences if an agent has changed earlier messages."""
     text: str
     is_truncated: bool
-    """Whether a completion has reached the maximum length, or a limit has ended the conversation."""
+    """Whether a completion hit the maximum length, or a limit cut the conversation short."""
     turns: list[dict[str, Any]] | None = None
     """All messages after the prompt. None without an agent or environment."""
     outcome: AgentOutcome | None = None
-    """How the agent or environment has ended."""
+    """The agent's or environment's outcome."""
 
     @property
     def num_tokens(self) -> int:
-        """Number of tokens that the model has sampled."""
+        """Number of sampled tokens."""
         return sum(step >= 0 for tokens in self.sequences for step in tokens.weights_steps)
 
 
 class PolicyWeights(NamedTuple):
-    """The weights after a step. folder: a checkpoint; later ones have greater names."""
+    """The weights after a step. folder: a checkpoint, named so that newer ones sort last."""
 
     step: int
     folder: Path
 
 
 def choose_weights_folder(rollouts_folder: Path, num_bytes: int) -> Path:
-    """Returns where trainer and engines exchange weights: in shared memory if Ray has one node and there is space for
-    num_bytes, else in `rollouts_folder` of the run directory."""
+    """Returns the folder for passing weights to the engines: shared memory on a single node with room for num_bytes,
+    otherwise the run's `rollouts_folder`."""
     import ray
 
     shared_memory = Path("/dev/shm")
@@ -103,7 +103,7 @@ class RolloutRequest(NamedTuple):
 
 
 def start_engines(config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path) -> "list[ActorHandle]":
-    """Starts the engines of a run as Ray actors. They end with this process.
+    """Starts the run's engines as Ray actors that exit with this process.
 
     gpu_fraction: fraction of a GPU for each engine; below 1 if it is colocated with a worker.
     run_dir: gets their warnings.
@@ -135,11 +135,11 @@ class EnginePool:
     """Distributes work to the engines of a run."""
 
     def __init__(self, actors: "Sequence[ActorHandle]") -> None:
-        """actors: of RolloutEngine."""
+        """actors: RolloutEngine handles."""
         self._actors = actors
 
     def close(self) -> None:
-        """Ends the engines."""
+        """Stops the engines."""
         for actor in self._actors:
             actor.__ray_terminate__.options(max_task_retries=0).remote()
 
@@ -226,8 +226,7 @@ class RolloutEngine:
         return self._engine.model_config.dtype
 
     async def load(self, weights: PolicyWeights) -> None:
-        """Replaces the weights, if these are newer. Running requests continue with them, and their KV cache is computed
-        again."""
+        """Loads these weights if they're newer. In-flight requests switch to them and recompute their KV cache."""
         async with self._lock:
             if self._is_sleeping:
                 await self._engine.wake_up()
@@ -241,7 +240,7 @@ class RolloutEngine:
                 self._loaded_weights = weights
 
     async def sleep(self) -> None:
-        """Frees the memory of a GPU that a worker shares, until weights are loaded again."""
+        """Frees GPU memory for the colocated worker until the next weight load."""
         async with self._lock:
             if self._can_sleep and not self._is_sleeping:
                 await self._engine.sleep()
@@ -250,7 +249,7 @@ class RolloutEngine:
     async def generate(self, weights: PolicyWeights, request: RolloutRequest) -> list[Rollout]:
         """Samples completions of a prompt, or runs a conversation of the agent or environment.
 
-        weights: are loaded first, because an engine that has replaced a lost one does not have them.
+        weights: loaded first, because a restarted engine won't have them.
         """
         await self.load(weights)
         try:
@@ -259,7 +258,7 @@ class RolloutEngine:
             return await self._converse(request, self._runner)
         except Exception:  # a dead engine can cause any error; all others are raised again
             if self._engine.errored:  # Ray starts another engine, and repeats the request
-                logger.exception("the engine is lost")
+                logger.exception("the vLLM engine died")
                 os._exit(1)
             raise
 
@@ -302,7 +301,7 @@ class RolloutEngine:
         is_truncated = conversation.is_truncated or conversation.is_full or LIMIT_REACHED in outcome.problem
         if not (conversation.sequences or outcome.has_failed):  # the prompt is too long, or no response was awaited
             reason = outcome.problem and f": {outcome.problem}"
-            outcome = AgentOutcome(None, f"has not received a completion from the model{reason}", has_failed=True)
+            outcome = AgentOutcome(None, f"never received a completion from the model{reason}", has_failed=True)
         messages = (
             conversation.messages if self._rollout_config.agent else conversation.turns
         )  # an agent writes its prompt

@@ -1,8 +1,7 @@
-"""Decides whether recorded generation batches belong to the attempt that would train on them.
+"""Keeps a resumed run from training on stale rollouts.
 
-A resumed run reads the generation batches after its checkpoint instead of generating them. That is right only if it
-would generate the same ones: with the same code, from the same weights. Other batches are stale. They move to a
-subfolder of `rollouts/`, where they show what went wrong, and are generated again.
+A resumed run reuses the generation batches recorded after its checkpoint. That's only valid if they came from the same
+code and weights. Stale batches are regenerated, and the old files move to a subfolder of `rollouts/` for debugging.
 """
 
 import logging
@@ -35,8 +34,7 @@ _MAY_DIFFER_IN_REPLAY = (
 
 
 def check_replayed_run(run_dir: str, settings: Mapping[str, object], fingerprint: Mapping[str, str]) -> None:
-    """Raises CheckpointError if the rollouts of `rollout.replay` come from another model, other prompts or other
-    rollout settings."""
+    """Raises CheckpointError if the `rollout.replay` run used a different model, prompts or rollout settings."""
     attempts = read_attempts(Path(run_dir))
     if attempts and (changes := attempts[-1].compare(settings, fingerprint, _MAY_DIFFER_IN_REPLAY)):
         remedy = "Undo these changes, or remove rollout.replay to generate new rollouts."
@@ -44,8 +42,8 @@ def check_replayed_run(run_dir: str, settings: Mapping[str, object], fingerprint
 
 
 def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: Attempt) -> None:
-    """Moves the generation batches and partial files that `attempt` would not generate again to
-    `rollouts/stale-NUMBER`. Steps before its first one stay. earlier: all attempts before it."""
+    """Moves batches and partial files that `attempt` wouldn't reproduce to `rollouts/stale-NUMBER`. Steps before its
+    first step are kept. earlier: all previous attempts."""
     if not run.rollouts.is_dir() or not attempt.is_online:
         return
     producers = _select_producers(earlier, attempt.first_step)
@@ -70,10 +68,10 @@ def set_stale_rollouts_aside(run: RunDir, earlier: Sequence[Attempt], attempt: A
             folder.mkdir(exist_ok=True)
             file.replace(folder / file.name)
     if num_steps:
-        cause = "other code" if has_new_code else "the weights of other optimizer settings"
+        cause = "different code" if has_new_code else "weights trained with different optimizer settings"
         steps = format_count(num_steps, "step")
         logger.warning(
-            "The rollouts of %s come from %s, so they are generated again. They move to %s.", steps, cause, folder
+            "The rollouts for %s came from %s and will be regenerated. Moving the old ones to %s.", steps, cause, folder
         )
 
 

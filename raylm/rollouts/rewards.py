@@ -1,12 +1,12 @@
-"""Calls reward functions and reward models on rollouts.
+"""Scores rollouts with reward functions and reward models.
 
-Functions have the signature of TRL's: `f(prompts, completions, **columns)` returns a number for each completion. They
-run in Ray actors, so an error, a crash or an endless loop cannot harm the training. Each call scores the rollouts of
-one prompt, so a failed call costs only these rollouts. scores.py has the rules for rollouts without a reward.
+Functions use TRL's signature: `f(prompts, completions, **columns)` returns one number per completion. They run in Ray
+actors, so an error, crash or infinite loop can't take down training. Each call scores one prompt's rollouts, so a
+failure affects only that prompt. See scores.py for how unscored rollouts are handled.
 
-Functions run in the main thread, because some use signals, such as math-verify. If the calls for a generation batch are
-slow, more processes start, for functions that wait for a server. A quick function keeps its global variables in one
-process.
+Functions run in the main thread because some, such as math-verify, use signals. If scoring a generation batch is slow,
+more processes start, which helps functions that wait on a server. A fast function stays in one process, along with its
+global variables.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ _PATIENCE_S = 1.0
 """Time after which another process starts if calls are waiting."""
 
 _NOT_PASSED = {
-    "environments": "each environment is in the process of its conversation. Return the reward from its get_reward",
+    "environments": "each environment runs in its conversation's process. Return the reward from its get_reward",
     "log_extra": "reward functions cannot add columns to the recorded rollouts",
     "log_metric": "reward functions cannot add metrics",
 }
@@ -72,12 +72,12 @@ class RolloutGroup:
     token_ids: Sequence[list[int]] | None = None
     """The sampled tokens of each rollout. None if they are unknown."""
     outcomes: Sequence[AgentOutcome] = ()
-    """How the agent or environment of each rollout has ended. Empty if there is none."""
+    """Each rollout's agent or environment outcome. Empty if the run has neither."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainerState:
-    """The argument `trainer_state` of reward functions, with the names of transformers.
+    """The `trainer_state` argument of reward functions. Field names match Transformers.
 
     global_step: number of steps before the generation batch or the evaluation.
     max_steps: number of steps of the run.
@@ -107,7 +107,7 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
     if config.replay:
         check_run_format(Path(config.replay))
     if config.replay and not any(Path(config.replay).glob("rollouts/batch-*")):
-        raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Give an online run.")
+        raise ConfigError("rollout.replay", f"{config.replay} has no recorded rollouts.", "Use an online run.")
     for source in config.rewards:
         if source.is_function:
             load_function(source.path)
@@ -117,17 +117,17 @@ def check_rewards(config: RolloutConfig, *, needs_rewards: bool = True) -> Agent
             check_model_use(use)
     agent_info = inspect_agent(config) if config.is_multi_turn else AgentInfo()
     if needs_rewards and agent_info.lacks_reward and not config.rewards:
-        problem = "has no method get_reward, and rollout.rewards is not set, so rollouts have no reward."
+        problem = "has no get_reward method and rollout.rewards is not set, so rollouts have no reward."
         raise ConfigError("rollout.environment", f"{config.environment} {problem}")
     return agent_info
 
 
 def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping[str, str] | None = None) -> None:
-    """Raises ConfigError for a reward function that needs an argument that it would not get. Warns if an argument of
-    TRL keeps its default value.
+    """Raises ConfigError if a reward function requires an argument it won't get. Warns if a TRL argument will keep its
+    default value.
 
-    row: JSON text of the first prompt (data/tokenization/prompts.py). unavailable: arguments that a training has and
-    the caller does not -> the reason.
+    row: the first prompt as JSON (data/tokenization/prompts.py).
+    unavailable: arguments that training provides but this caller can't -> the reason.
     """
     columns = json.loads(row)["columns"]
     reasons = {**_NOT_PASSED, **(unavailable or {})}
@@ -143,7 +143,7 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
                 continue
             if parameter.default is parameter.empty:
                 reason = f"it is not passed: {reasons[name]}" if name in reasons else "the dataset has no such column"
-                problem = f"{source.path} has the argument {name}, but {reason}."
+                problem = f"{source.path} requires the argument {name}, but {reason}."
                 raise ConfigError("rollout.rewards", problem, f"Available: {', '.join(available)}.")
             if name in reasons:
                 logger.warning("The argument %s of %s keeps its default value: %s.", name, source.path, reasons[name])
@@ -174,7 +174,7 @@ class FunctionScorer:
         self._names = None if has_kwargs else {parameter.name for parameter in parameters}
 
     def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
-        """Returns the score of each completion of a prompt. state: None outside of a training."""
+        """Returns a score for each of a prompt's completions. state: None outside training."""
         count = len(group.completions)
         try:
             values = self._call(group, state)
@@ -283,7 +283,7 @@ class _ScorerActor:
         except RaylmError as error:
             return f"failed in its process: {error.problem.rstrip('.')}"
         except BaseException as error:  # the user's code may raise anything
-            return f"{describe_error(error)} while it was loaded"
+            return f"{describe_error(error)} while loading"
         return ""
 
     def score(self, group: RolloutGroup, state: TrainerState | None) -> list[Score]:
@@ -309,13 +309,13 @@ class _Process:
         try:
             self.load_problem = self.load_problem or ray.get(self.loaded)
         except ray.exceptions.RayError:
-            self.load_problem = "crashed its process while it was loaded, possibly for lack of memory"
+            self.load_problem = "crashed while loading, possibly out of memory (OOM)"
         if self.load_problem:
             ray.kill(self.actor)
 
 
 class ScorerPool:
-    """The processes of a reward source. If it cannot be loaded, the next call of `score` tries again."""
+    """A reward source's process pool. If loading fails, the next `score` call retries."""
 
     def __init__(
         self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], run_dir: Path | None
@@ -415,8 +415,7 @@ class CombinedRewards:
     def __init__(
         self, config: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
     ) -> None:
-        """markers: of the thinking of the policy model (data/templates/reasoning.py). run_dir: gets the
-        warnings of the sources' processes."""
+        """markers: the policy's thinking markers (data/templates/reasoning.py). run_dir: where warnings go."""
         self._config = config
         self._scorers = [ScorerPool(source, config.reward_timeout_s, markers, run_dir) for source in config.rewards]
         self._agent_setting = "rollout.agent" if config.agent else "rollout.environment"
@@ -427,10 +426,10 @@ class CombinedRewards:
         state: TrainerState | None = None,
         on_progress: Callable[[str], None] = lambda progress: None,
     ) -> list[list[CombinedScore]]:
-        """Returns the score of each rollout of each group, and logs the errors. The reward of an agent or environment
-        is another source. Conversations that have failed are not passed to the other sources.
+        """Scores every rollout in every group, and logs errors. An agent's or environment's reward counts as one more
+        source. Failed conversations aren't sent to the other sources.
 
-        state: None outside of a training.
+        state: None outside training.
         on_progress: called with texts such as `rewards 3 of 16`.
         """
         complete = [_drop_failed(group) for group in groups]

@@ -1,7 +1,7 @@
-"""The score of a rollout: a reward, or one of three reasons why it has none.
+"""Rollout scores: either a reward, or one of three reasons for not having one.
 
-A source without an opinion is skipped, so the other sources decide. A source that failed or diverged leaves the rollout
-without a reward. Counting it as 0 would keep more rollouts, but train on the remaining sources without notice.
+A source that returns None is skipped, and the others decide. A source that fails or diverges leaves the rollout
+unscored. Counting it as 0 would keep more rollouts, but would silently train on the remaining sources alone.
 """
 
 import math
@@ -62,8 +62,7 @@ def read_score(value: Any) -> Score:
 
 
 def add_scores(scores: Sequence[Score], weights: Sequence[float]) -> Score:
-    """Returns the score of a rollout from those of its sources: the first error, otherwise the weighted sum of the
-    sources with an opinion."""
+    """Combines a rollout's scores: returns the first error, or else the weighted sum of the rewards given."""
     for status in (Status.FAILED, Status.DIVERGED):
         for score in scores:
             if score.status == status:
@@ -104,8 +103,8 @@ class UnscoredLimit:
         self._ratios: dict[int, float] = {}
 
     def check(self, number: int, groups: Sequence[Sequence[Score]]) -> None:
-        """Raises UnscoredError if no rollout has a reward, or more than the limit in the last generation batches have
-        none. A single prompt stops a run only with a limit of 0, and nothing stops it with a limit of 1.
+        """Raises UnscoredError if no rollout has a reward, or if the unscored fraction in recent batches exceeds the
+        limit. A single prompt can stop a run only if the limit is 0. A limit of 1 disables the check.
 
         number: of the generation batch, or the step of the evaluation. Another call with the same number replaces the
             earlier one.
@@ -131,6 +130,6 @@ class UnscoredLimit:
 
 
 def find_most_common_problem(scores: Sequence[Score]) -> str:
-    """Returns the most common error of some scores without a reward. Without errors, returns the most common reason."""
+    """Returns the most common error among unscored rollouts, or the most common reason if none is an error."""
     errors = [score for score in scores if score.is_error]
     return Counter(score.problem for score in errors or scores).most_common(1)[0][0]

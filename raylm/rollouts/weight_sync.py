@@ -1,4 +1,4 @@
-"""Sends the trainer's weights to a running vLLM engine, through vLLM's interface for weight transfer.
+"""Sends the trainer's weights to a running vLLM engine through vLLM's weight transfer API.
 
 vLLM's workers import this module before they load the model, because it contains their extension.
 """
@@ -41,11 +41,11 @@ _GPT_OSS_EXPERTS = re.compile(r"(.+\.experts)\.((?:gate_up|down)_proj(?:_bias)?)
 
 
 class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
-    """Loads the weights in a vLLM worker. Trainer and engine exchange them in files, which are in shared memory if
-    there is one node (`choose_weights_folder`).
+    """Loads trained weights into a vLLM worker from files, which live in shared memory on a single node
+    (`choose_weights_folder`).
 
-    vLLM's own classes copy from GPU to GPU. They need full weights on the trainer's GPU, in the names of the model's
-    files, and another group of processes after each lost engine.
+    vLLM's own classes copy from GPU to GPU. They need full weights on the trainer's GPU, named as in the model's files,
+    and a new process group whenever an engine is lost.
     """
 
     init_info_cls = update_info_cls = SimpleNamespace
@@ -59,7 +59,7 @@ class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
         self._source = MergedWeights(TrainConfig.model_validate_json(init_info.config))
 
     def start_weight_update(self) -> None:
-        """Prepares the layers of the model to be loaded again."""
+        """Prepares the model's layers for reloading."""
         # From now on, weights are on the meta device, and only calls of their `weight_loader` have an effect. vLLM
         # 0.32 copies the attention sinks of gpt-oss without one, so they stay in place.
         layers = self.model.modules() if self._is_gpt_oss else ()
@@ -70,11 +70,11 @@ class TrainedWeights(WeightTransferEngine[SimpleNamespace, SimpleNamespace]):
             get_layerwise_info(layer).reset()
 
     def update_weights(self, update_info: dict[str, str]) -> None:
-        """Loads new weights. The method of the base class fails on CPUs."""
+        """Loads new weights. The base implementation fails on CPUs."""
         self.receive_weights(self.parse_update_info(update_info))
 
     def receive_weights(self, update_info: SimpleNamespace) -> None:
-        """Loads the checkpoint in `update_info.folder`. Raises ModelError unless vLLM has taken each weight."""
+        """Loads the checkpoint in `update_info.folder`. Raises ModelError if vLLM skips a weight."""
         weights = self._source.read(Path(update_info.folder), self.device, self.model_config.dtype)
         self.model.load_weights(_split_gpt_oss_experts(weights) if self._is_gpt_oss else weights)
         check_reloaded(self.model)
@@ -99,7 +99,7 @@ WeightTransferEngineFactory.register_engine("raylm", TrainedWeights)
 
 
 def check_reloaded(model: nn.Module) -> None:
-    """Raises ModelError if an update that is not finished yet has not loaded a weight of a vLLM model.
+    """Raises ModelError if the update in progress missed any of the vLLM model's weights.
 
     vLLM would only log a warning and keep the old values, or use uninitialized ones if it has loaded another weight of
     the same layer.
@@ -123,8 +123,8 @@ def check_reloaded(model: nn.Module) -> None:
     if names:
         raise ModelError(
             type(model).__name__,
-            f"vLLM has not loaded the trained values of {len(names)} of its weights, such as {names[0]}.",
-            "Its rollouts would not be those of the trained model. Use another model for online training.",
+            f"vLLM did not load trained values for {len(names)} of its weights, such as {names[0]}.",
+            "Rollouts wouldn't come from the trained model. Use a different model for online training.",
         )
 
 
@@ -142,8 +142,7 @@ class Extension:
 
 
 class MergedWeights:
-    """The weights of a trained model with merged adapters, under the names of its files. The base model is
-    memory-mapped."""
+    """Trained weights with adapters merged in, named as in the model's files. The base model is memory-mapped."""
 
     def __init__(self, config: TrainConfig) -> None:
         self._config = config

@@ -1,8 +1,8 @@
-"""The attempts of a run: each start appends one line to attempts.jsonl, with everything that made its steps.
+"""Records a run's attempts. Each start or resume appends its settings and inputs to attempts.jsonl.
 
-config.yaml has only the settings of the last start, but a resumed run can have another learning rate, length or reward
-function. So rollouts and rows name their attempt by its number, and a checkpoint contains the attempts that have led to
-it. The cost is about 10 kB per attempt.
+config.yaml holds only the latest settings, but a resumed run can change its learning rate, length or reward function.
+Rollouts and rows therefore refer to their attempt by number, and each checkpoint stores the attempts that led to it, at
+about 10 kB apiece.
 """
 
 import json
@@ -23,8 +23,8 @@ from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
 FORMAT = 3
-"""Format of run directories, checkpoints and sweeps. Increase it if the names of stored settings, metrics or columns
-change. Files of another format are refused, not converted."""
+"""Format version of run directories, checkpoints and sweeps. Bump it when stored settings, metrics or columns are
+renamed. Files in any other format are rejected, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
 OTHER_FORMAT_REMEDY = "Use that version, or start again in a new folder. Exported models can still be used."
 
@@ -49,15 +49,15 @@ class Attempt:
     number: int
     """Position in attempts.jsonl, from 0."""
     first_step: int
-    """Number of steps that were done before: those of the checkpoint that it starts from."""
+    """Number of steps already completed in the starting checkpoint."""
     num_steps: int
-    """Last step of the run as this attempt has planned it."""
+    """The run's total steps, as planned by this attempt."""
     settings: Mapping[str, Any]
     """All settings, as in config.yaml."""
     fingerprint: Mapping[str, str]
     """Setting that names an input -> digest of its content (training/fingerprint.py)."""
     code: Mapping[str, str] = field(default_factory=dict)
-    """Setting that names code of the user, such as `rollout.rewards` -> digest of this code."""
+    """Setting that names user code, such as `rollout.rewards` -> the code's digest."""
     commits: Mapping[str, str] = field(default_factory=dict)
     """Hub branch or tag, such as `org/model@main` -> the commit that the run keeps (training/pins.py)."""
     datasets: Sequence[DatasetRecord] = ()
@@ -72,11 +72,11 @@ class Attempt:
     version: str = __version__
     """Version of raylm."""
     format: int = FORMAT
-    """Format of the files that it has written."""
+    """Format version of the files it wrote."""
 
     @classmethod
     def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
-        """Returns the attempt of a line of attempts.jsonl."""
+        """Builds an attempt from a line of attempts.jsonl."""
         datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
         return cls(**{**line, "datasets": datasets})
 
@@ -90,7 +90,7 @@ class Attempt:
         return load_config(TrainConfig, self.settings, is_stored=True)
 
     def takes_same_steps(self, other: "Attempt") -> bool:
-        """Returns whether it makes no difference, except for rounding, which of the two takes a step."""
+        """Returns whether both attempts would compute the same steps, up to rounding."""
         if (self.num_steps, self.code) != (other.num_steps, other.code):
             return False
         return not self.compare(other.settings, other.fingerprint, SAME_STEPS)
@@ -109,7 +109,7 @@ class Attempt:
 
 
 def read_attempts(run_dir: AnyPath) -> list[Attempt]:
-    """Returns the attempts of a run, the first one first. Raises RunDirError if the run has another format."""
+    """Returns a run's attempts, oldest first. Raises RunDirError if the run has a different format."""
     lines = read_jsonl(run_dir / ATTEMPTS_FILE)
     if any(line.get("format") != FORMAT for line in lines):
         raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
@@ -136,7 +136,7 @@ def describe_changes(before: Attempt, now: Attempt) -> list[str]:
     changes = list_changes(before.settings, now.settings)
     if before.score_name != now.score_name:
         changes.append(
-            "checkpoint.metric or what it's measured on (evaluation rows, task or rewards) has changed, so early "
+            "checkpoint.metric or what it's measured on (validation set, task or rewards) has changed, so early "
             "stopping and the choice of the best checkpoint start over"
         )
     return changes + describe_code_changes(before.code, now.code)

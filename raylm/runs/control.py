@@ -1,4 +1,4 @@
-"""Requests to a running training: to stop, or to pause at a step.
+"""Asks a training run to stop, or to pause at a step.
 
 A request is a file in the run directory. Rank 0 checks for them between steps.
 """
@@ -22,7 +22,7 @@ PAUSE_FILE = "pause"
 
 TIME_LIMIT = "training.max_time_s is over"
 REQUESTED = "it was asked to stop"
-"""After this reason, the run exports no model, because the user does not want to wait."""
+"""A run stopped for this reason skips the export, because the user doesn't want to wait."""
 NO_IMPROVEMENT = "the evaluation no longer improves"
 
 
@@ -46,7 +46,7 @@ def pause_at_step(run_dir: Path, step: int) -> None:
 
 @contextmanager
 def on_first_signal(action: Callable[[], None]) -> Iterator[None]:
-    """Within the block, the first SIGTERM or ctrl-c calls `action`, and a second one ends the process. Outside the main
+    """Within the block, the first SIGTERM or Ctrl-C calls `action`, and a second one ends the process. Outside the main
     thread, signals keep their handlers."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -72,7 +72,7 @@ def on_first_signal(action: Callable[[], None]) -> Iterator[None]:
 
 @contextmanager
 def stop_on_signals(run_dir: Path) -> Iterator[None]:
-    """Within the block, the first SIGTERM or ctrl-c asks the run to stop after the current step, with a checkpoint."""
+    """Within the block, the first SIGTERM or Ctrl-C asks the run to stop after the current step, with a checkpoint."""
 
     def stop() -> None:
         (run_dir / STOP_FILE).touch()
@@ -84,10 +84,10 @@ def stop_on_signals(run_dir: Path) -> Iterator[None]:
 
 
 def describe_stop_limit() -> str:
-    """Returns under which condition a training that was asked to stop writes a checkpoint."""
+    """Explains whether a run that was asked to stop will get to save a checkpoint."""
     wait_s = read_stop_wait_s()
     if wait_s is None:
-        return "A checkpoint follows, unless a second signal ends the process first"
+        return "A checkpoint will be saved, unless a second signal kills the process first"
     return (
         f"`ray job stop` kills the job after {wait_s} s ({STOP_WAIT_VARIABLE}): if the step and its checkpoint take "
         "longer, the steps since the last checkpoint are lost"
@@ -95,12 +95,12 @@ def describe_stop_limit() -> str:
 
 
 def warn_if_stop_is_short() -> None:
-    """Warns in a Ray job that `ray job stop` would kill before a training can write a checkpoint."""
+    """Warns if `ray job stop` would kill this Ray job before it can save a checkpoint."""
     wait_s = read_stop_wait_s()
     if wait_s is not None and wait_s <= DEFAULT_STOP_WAIT_S:
         logger.warning(
-            "`ray job stop` would kill this job after %d s, usually before it has written a checkpoint. Set %s=600 on "
-            "the cluster, or in env_vars of the job's runtime environment (docs/cluster.md).",
+            "`ray job stop` would kill this job after %d s, usually before it can save a checkpoint. Set %s=600 on "
+            "the cluster or in the job's runtime_env env_vars (docs/cluster.md).",
             wait_s,
             STOP_WAIT_VARIABLE,
         )

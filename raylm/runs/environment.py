@@ -1,4 +1,4 @@
-"""Hardware and software of the machines of a run. Each machine writes its description when a worker starts there."""
+"""Records a run's hardware and software. Each machine describes itself when a worker starts on it."""
 
 import functools
 import json

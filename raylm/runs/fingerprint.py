@@ -1,8 +1,7 @@
-"""Fingerprints of the content that a setting names: a model, the user's code, a file or a file of a dataset.
+"""Detects changes to whatever a setting points to: a model, user code, a dataset file or any other file.
 
-Content can change while its name stays the same. Runs, stored results, versions of replicas and model cards therefore
-compare the result of `fingerprint_content`, never a path or a URL. tests/runs/test_fingerprint.py has a case for each
-setting that names content.
+Content can change while its name stays the same, so runs, stored results, replica versions and model cards compare
+`fingerprint_content` results, never paths or URLs. tests/runs/test_fingerprint.py covers each such setting.
 """
 
 import hashlib
@@ -41,10 +40,10 @@ _ENGINE_CODE = re.compile(r"middleware|logits_processors|.*_cls|.*_plugin")
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model or adapter: a folder or its URI, run directory, GGUF file, hub id, or the URL of a server.
+    """A model or adapter: a folder or its URI, run directory, GGUF file, Hub ID, or the URL of a server.
 
     weights: how much of them counts. `all` reads the files once (`digest_file`). `sample` reads one row of each tensor
-    and does not depend on the sharding, so that a training resumes with any copy of its base model.
+    and does not depend on the sharding, so that a run can resume with any copy of its base model.
     """
 
     path: str
@@ -62,13 +61,13 @@ class Code:
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """A local file, all of which is read. It must not contain a secret, which could be guessed from its digest."""
+    """A local file, read in full. It must not contain a secret, which could be guessed from its digest."""
 
     path: str
 
 
 def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
-    """Returns a string that changes with the content, and not with its folder. Runs none of the user's code.
+    """Returns a string that depends on the content but not on its location. Never runs user code.
 
     Returns UNKNOWN for a server, and for a web file without an ETag or a date. The
     fingerprint of a dataset file includes its modification time, because only its beginning and end are read. Raises
@@ -90,8 +89,7 @@ def fingerprint_template(setting: str) -> str | None:
 
 
 def fingerprint_engine_files(engine: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the fingerprint of each argument of vLLM that names code, a local file, or a folder with files of a
-    model.
+    """Returns a fingerprint for each vLLM argument that names code, a local file or a model folder.
 
     vLLM has hundreds of arguments, so files and folders are recognized by the value and not by the key.
     """

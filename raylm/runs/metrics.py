@@ -1,4 +1,4 @@
-"""The metrics and phases of a run: metrics.jsonl and events.jsonl in its directory, one JSON object per line.
+"""Reads and writes a run's metrics (metrics.jsonl) and phases (events.jsonl), one JSON object per line.
 
 The progress display, trackers, reports and `raylm runs` read these files.
 """
@@ -80,7 +80,7 @@ With several evaluation sets, there is also `eval/NAME/loss` for each."""
 
 
 def list_run_metrics(config: TrainConfig) -> list[str]:
-    """Returns the metrics that a run reports, without those of evaluation tasks."""
+    """Returns the metrics a run reports, excluding evaluation task scores."""
     rollout = config.rollout
     is_online = config.objective.is_online
     evaluation = {name for name in METRIC_NAMES if name.startswith("eval/")}
@@ -102,7 +102,7 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
 
 
 class MetricsWriter:
-    """Appends to metrics.jsonl. A resumed run first deletes the lines of the steps that it repeats."""
+    """Appends to metrics.jsonl. A resumed run first drops the lines for steps it will repeat."""
 
     def __init__(self, run_dir: Path, *, start_step: int) -> None:
         path = run_dir / METRICS_FILE
@@ -195,7 +195,7 @@ def read_step_metrics(run_dir: Path, step: int) -> dict[str, float]:
 
 
 def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
-    """Returns metrics.jsonl with one row for each step, in which the lines of this step are joined."""
+    """Returns metrics.jsonl as a DataFrame, merging each step's lines into one row."""
     import pandas as pd
 
     steps: dict[int, dict[str, Any]] = {}

@@ -26,7 +26,7 @@ EXPORTING = "exporting"
 """The phase of a run after its workers have ended."""
 POLL_S = 0.5
 FIRST_INTERVAL_S = 5.0
-"""Seconds between the first log lines. Each interval is twice as long as the previous one, up to a maximum."""
+"""Initial seconds between log lines. The interval doubles each time, up to a maximum."""
 _BAR_WIDTH = 20
 
 

@@ -1,8 +1,8 @@
-"""The rows that each step of a run has trained on, with their losses. training/callbacks/row_log.py writes them.
+"""Reads which rows each step trained on, and their losses. training/callbacks/row_log.py writes the records.
 
-`rows/TIME-START-ATTEMPT/RANK` has the records of a rank from step START + 1 on. After a restart, the new group of
-workers has a new folder, and repeats the steps after its checkpoint. A record names its file by the number that the
-file has in this attempt (attempts.py).
+`rows/TIME-START-ATTEMPT/RANK` holds one rank's records, starting at step START + 1. After a restart, the new worker
+group gets a new folder and repeats the steps since the checkpoint. Records refer to files by their number in that
+attempt (attempts.py).
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.run_dir import RunDir
 
 TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
-"""A row in a step (from 1). loss: in nats, the mean over its labels, or that of the pair."""
+"""A row in a step (from 1). loss: the mean over its labels, or the pair's loss, in nats."""
 
 
 class OutlierRow(NamedTuple):
@@ -28,12 +28,12 @@ class OutlierRow(NamedTuple):
     copies: int
     """Number of rows with the same tokens."""
     excess: float
-    """The losses above the mean of their steps, summed over all copies and epochs. Infinite if one was not finite."""
+    """Loss in excess of the step's mean, summed over all copies and epochs. Infinite if any loss wasn't finite."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """The steps after `first_step` up to `last_step`, which one group of workers has taken last.
+    """A range of steps, (`first_step`, `last_step`], most recently run by one worker group.
 
     last_step: None for the newest group.
     folder: contains the records of their rows.
@@ -46,8 +46,8 @@ class Stage:
 
 
 def list_stages(run: RunDir) -> list[Stage]:
-    """Returns which attempt has taken which steps, the first steps first. Steps that were repeated count once, and an
-    attempt whose workers never started has none."""
+    """Returns which attempt ran which steps, in step order. Repeated steps count once, and attempts whose workers never
+    started are left out."""
     attempts = {attempt.number: attempt for attempt in read_attempts(run.path)}
     stages: list[Stage] = []
     for folder in sorted(run.rows.glob("*-*-*"), reverse=True):
@@ -59,7 +59,7 @@ def list_stages(run: RunDir) -> list[Stage]:
 
 
 def read_trained_rows(run: RunDir) -> np.ndarray:
-    """Returns the rows of all steps, (rows,) TRAINED, sorted by step. Their files are those of `list_row_files`."""
+    """Returns every step's rows, (rows,) TRAINED, sorted by step. File numbers index `list_row_files`."""
     stages = list_stages(run)
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
@@ -96,13 +96,13 @@ def _number_files(stages: Sequence[Stage]) -> tuple[list[str], dict[int, list[in
 
 
 def sort_by_loss(records: np.ndarray) -> np.ndarray:
-    """Returns records with the highest loss first, after those whose loss is NaN."""
+    """Returns the records by descending loss, with NaN first."""
     return records[np.argsort(-np.nan_to_num(records["loss"], nan=np.inf, posinf=np.inf), kind="stable")]
 
 
 def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
-    """Returns the rows that have raised the loss most. Copies of a row count together, because a wrong row that occurs
-    often is soon learned, and then has a low loss. records: see `read_trained_rows`."""
+    """Returns the rows that raised the loss the most. Duplicates count together, because a frequent bad row is quickly
+    memorized and then has a low loss. records: see `read_trained_rows`."""
     if not len(records):
         return []
     _, step = np.unique(records["step"], return_inverse=True)
@@ -122,8 +122,7 @@ def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
 
 
 def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
-    """Returns file and number of rows, such as `data.jsonl:57`. A file has its folder in its name only if another one
-    has the same name. rows: ROW."""
+    """Returns row names such as `data.jsonl:57`, adding the folder only if file names collide. rows: ROW."""
     paths = list_row_files(run)
     names = [path.rpartition("/")[2] for path in paths]
     names = [name if names.count(name) == 1 else path for name, path in zip(names, paths, strict=True)]
@@ -131,5 +130,5 @@ def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
 
 
 def get_row_numbers(rows: np.ndarray) -> np.ndarray:
-    """Returns the lines of rows, or their numbers from 1 if the file has no lines or is a single one. rows: ROW."""
+    """Returns line numbers, or 1-based row numbers if the file has at most one line. rows: ROW."""
     return np.maximum(rows["line"], rows["index"] + 1)

@@ -1,11 +1,10 @@
-"""The run directory: creating, locking and overwriting it.
+"""Creates, locks and overwrites the run directory, which holds all of a run's files.
 
-It contains all files of one run. The file `.raylm-run` marks it, because other programs also write files such as
-`config.yaml`. raylm deletes files only in marked folders, and only files that it has written. The training process
-locks the marker.
+A `.raylm-run` file marks the directory, because other programs also write files like `config.yaml`. raylm only deletes
+its own files, and only in marked folders. The training process locks the marker.
 
-A start has two steps, so that a run that is refused changes nothing: `open_run_dir` locks the directory, and
-`begin_run` replaces the earlier run after all checks. Between them, files are written to the folder `raylm-start`.
+Startup has two stages so that a failed check changes nothing: `open_run_dir` locks the directory, and `begin_run`
+replaces the earlier run once all checks pass. In between, files go to the `raylm-start` folder.
 """
 
 import fnmatch
@@ -38,9 +37,9 @@ from raylm.utils.urls import hide_secrets
 CONFIG_FILE = "config.yaml"
 SUMMARY_FILE = "data.json"
 EVAL_SUMMARY_FILE = "data-eval.json"
-"""Files with the counts of the training rows, and of the evaluation rows."""
+"""Files with row counts for the training and validation sets."""
 HELD_OUT_FILE = "held-out.jsonl"
-"""File with the rows of `data.eval_ratio`, for `raylm evaluate`."""
+"""File with the rows held out by `data.eval_ratio`, for `raylm evaluate`."""
 FAILURE_FILE = "failure.txt"
 REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
@@ -101,11 +100,11 @@ class RunDir:
     rows = _Path("rows")
     """Folder with the rows of each step and their losses (runs/row_log.py)."""
     windows = _Path("windows")
-    """Folder with the counts, rejected rows and digests of the windows that were read during the training."""
+    """Folder with the counts, rejected rows and digests of the windows that were read during training."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per generation batch."""
     completions = _Path("sample-completions.jsonl")
-    """File with completions for rows of `data.eval`, before and after the training."""
+    """File with completions for rows of `data.eval`, before and after training."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
     failure = _Path(FAILURE_FILE)
@@ -138,7 +137,7 @@ class RunDir:
         return CopyFolder(self.datasets, self.uri and join_url(self.uri, COPIES_FOLDER))
 
     def find_copies(self, config: TrainConfig) -> TrainConfig:
-        """Returns stored settings of this run with the present paths of its copies, because the run may have moved."""
+        """Returns the stored settings with up-to-date paths to the dataset copies, in case the run has moved."""
 
         def locate(source: SourceConfig) -> SourceConfig:
             if not find_digest(source.path):
@@ -160,7 +159,7 @@ class RunDir:
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""
     stuck = _Path("stuck.txt")
-    """File that names the rank on which the others waited too long."""
+    """File that names the stuck rank."""
     stopped = _Path("stopped.txt")
     """File with the reason why the run ended before its last step."""
 
@@ -200,8 +199,8 @@ HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
 
 
 def delete_run(path: AnyPath, *, keep: Iterable[str] = ()) -> None:
-    """Deletes all files that raylm has written into a run directory. Files of the user are kept, also those next to
-    exported models and checkpoints. keep: names of further files to keep."""
+    """Deletes everything raylm wrote to a run directory. The user's files are kept, even next to exported models and
+    checkpoints. keep: additional file names to keep."""
     (path / _DELETING).write_bytes(b"")
     present = {entry.name for entry in path.glob("*")}
     for name in _NAMES:
@@ -302,7 +301,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     if MARKER not in names:
         raise RunDirError(
             str(path),
-            "is not empty and not a run directory of raylm.",
+            "is not empty and not a raylm run directory.",
             "Choose another run.dir.",
         )
     if _DELETING in names:
@@ -321,7 +320,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
 
 
 def check_run_format(run_dir: AnyPath) -> None:
-    """Raises RunDirError if another version of raylm has written a run in a format that this one cannot read."""
+    """Raises RunDirError if the run was written by a raylm version with an incompatible format."""
     read_attempts(run_dir)  # which checks the format of each
 
 
@@ -351,11 +350,10 @@ def _make_comparable(location: str) -> PurePath:
 
 
 def describe_existing_result(run: RunDir) -> str | None:
-    """Describes a result that shows that a run has had a checkpoint, such as its exported model. None if it has
-    none."""
+    """Describes evidence that a run once had a checkpoint, such as an exported model, or returns None."""
     results = {"export/config.json": "an exported model", "adapter/adapter_config.json": "an exported adapter"}
     if run.saved_step.is_file():
-        results[run.saved_step.name] = f"trained at least up to step {run.saved_step.read_text()}"
+        results[run.saved_step.name] = f"trained to at least step {run.saved_step.read_text()}"
     return next((text for name, text in results.items() if (run.store / name).is_file()), None)
 
 
@@ -413,8 +411,8 @@ def _delete_unread_copies(config: TrainConfig, run: RunDir) -> None:
 
 
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
-    """Returns the settings that a run stores: without secrets, the temporary folder of a job, and the switches of a
-    single command. With these switches, training with the run's config.yaml would replace its results."""
+    """Returns the settings to store, without secrets, the job's temporary folder or one-off switches. If the switches
+    were kept, training from the run's config.yaml would overwrite its results."""
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
     if config.run.storage_path:  # the working copy's path differs between machines
         settings["run"]["dir"] = config.run.dir.removeprefix(f"{_get_local_base(config.run.storage_path)}/")

@@ -1,4 +1,4 @@
-"""Keeps a run in object storage complete (`run.storage_path=s3://…`).
+"""Syncs a run with object storage (`run.storage_path=s3://…`).
 
 Checkpoints are written and read there directly. The run's history (metrics, events, attempts and its other small files)
 grows line by line, which object storage doesn't allow, so the driver has a working copy in a local folder. Each attempt
@@ -108,7 +108,7 @@ def check_ownership(run: RunDir) -> None:
 
 @contextmanager
 def keep_history_stored(run: RunDir) -> Iterator[None]:
-    """Uploads the run's history until the block ends, even with an error."""
+    """Keeps uploading the run's history until the block exits, even on an error."""
     if not run.uri:
         yield
         return
@@ -122,7 +122,7 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
         try:
             upload_history(run)
         except RunDirError as error:
-            logger.warning("The latest metrics and events aren't stored: %s", error)
+            logger.warning("The latest metrics and events couldn't be uploaded: %s", error)
 
     def repeat() -> None:
         while not ended.wait(_INTERVAL_S):

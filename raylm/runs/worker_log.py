@@ -1,7 +1,7 @@
-"""Forwards the log of training workers and their actors to events.jsonl and to the console of the driver.
+"""Forwards logs from training workers and their actors to events.jsonl and the driver's console.
 
-Ray can forward the whole output of its processes, but most of it is noise, and it would be in no file of the run. So a
-worker appends its log records to events.jsonl, which the driver reads anyway (runs/progress.py).
+Ray can forward all process output, but it's mostly noise and wouldn't be saved with the run. Instead, workers append
+their log records to events.jsonl, which the driver already reads (runs/progress.py).
 """
 
 import logging
@@ -62,7 +62,7 @@ def log_actor_to_events(run_dir: Path, actor: str) -> None:
 
 
 class WorkerLog:
-    """Logs the records of workers on the driver. A warning that all ranks or several actors write appears once."""
+    """Logs worker records on the driver, deduplicating warnings across ranks and actors."""
 
     def __init__(self, prefix: str = "") -> None:
         """prefix: text before each message, such as `trial 3: `."""

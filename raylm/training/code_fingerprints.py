@@ -1,4 +1,4 @@
-"""Fingerprints of the user's code and the reward models that the settings of a run name (runs/fingerprint.py)."""
+"""Fingerprints the user code and reward models named in a run's settings (runs/fingerprint.py)."""
 
 import shlex
 from pathlib import Path
@@ -10,8 +10,7 @@ from raylm.utils.urls import hide_arguments
 
 
 def digest_code(config: TrainConfig) -> dict[str, str]:
-    """Returns a digest for each setting that names code or a reward model. It does not depend on the folder of the
-    files, so they may move."""
+    """Returns a digest for each setting that names code or a reward model. Moving the files doesn't change it."""
     digests = {setting: fingerprint_content(Code(names)) for setting, names in _collect_code_names(config).items()}
     if config.rollout and config.rollout.rewards:
         digests["rollout.rewards"] = digest_rewards(config.rollout.rewards)
@@ -19,7 +18,7 @@ def digest_code(config: TrainConfig) -> dict[str, str]:
 
 
 def list_code_files(config: TrainConfig) -> list[Path]:
-    """Returns the files that the settings of a run name by their path. Ray sends modules with a job's folder."""
+    """Returns the code files that the settings name by path. Ray ships modules with the job's folder."""
     names = [name for names in _collect_code_names(config).values() for name in names]
     return [file for name in names if Path(name).is_absolute() for file in find_code_files(name)]
 

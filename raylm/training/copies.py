@@ -1,9 +1,9 @@
-"""Copies the datasets of a run that are Python objects into its folder `datasets`, before the run starts.
+"""Saves datasets passed as Python objects to the run's `datasets` folder before training starts.
 
 A resumed run needs the same rows, and a `ray.data.Dataset` may be random, so the run continues with its own copy. A new
 run always reads the objects it's given, even if it starts from another run's checkpoint.
 
-A refused start keeps its copies, because its error may name their rows. `begin_run` deletes them later.
+The copies survive a failed check, because the error may name their rows. `begin_run` deletes them later.
 """
 
 import logging
@@ -73,10 +73,10 @@ def _reuse_copy(data_object: DataObject, earlier_path: str, run: RunDir) -> Copy
     path = next(filter(is_complete, (own_path, earlier_path)), None)
     if path is None:
         logger.warning(
-            "%s is executed again: %s is missing or incomplete", data_object.where, format_path(earlier_path)
+            "%s will be re-executed: %s is missing or incomplete", data_object.where, format_path(earlier_path)
         )
         return None
-    logger.warning("%s is not executed again: resuming with its rows in %s", data_object.where, format_path(path))
+    logger.warning("%s won't be re-executed: resuming with its rows in %s", data_object.where, format_path(path))
     return Copy(path, is_new=False)
 
 
@@ -84,11 +84,9 @@ def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str, run
     if find_digest(copy.path) != find_digest(earlier_path):
         if copy.is_new:
             run.copies.delete(get_basename(copy.path))
-        problem = (
-            f"has other rows, or another order, than the run to resume, whose copy is {format_path(earlier_path)}."
-        )
+        problem = f"differs in rows or row order from the resumed run's copy, {format_path(earlier_path)}."
         remedy = (
-            "Pass the same rows, or the path of this copy. To train on other rows, start a new run without "
+            "Pass the same rows, or the path of this copy. To train on different rows, start a new run without "
             "training.resume, and set model.path to the earlier run's export."
         )
         raise CheckpointError(data_object.where, problem, remedy)

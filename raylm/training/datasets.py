@@ -1,4 +1,4 @@
-"""Prepares the data of a run before it starts: the windows, the tokens of the first one, and the evaluation batches.
+"""Prepares a run's data: splits it into windows, tokenizes the first window, and builds the validation batches.
 
 A run with `training.max_steps` needs only the first window to start. Otherwise, the schedule needs the number of steps,
 so all windows are read once, which fills the cache.
@@ -48,7 +48,7 @@ _MAX_STORED_ROWS = 1000
 
 @dataclass(frozen=True)
 class PreparedData:
-    """The data of a run, as far as they are read before its first step."""
+    """The data that a run reads before its first step."""
 
     config: TrainConfig
     dataset: WindowedDataset
@@ -60,11 +60,11 @@ class PreparedData:
     held_out: HeldOutRows | None = None
     """With `data.eval_ratio`, the rows that no window may train on."""
     streamed_order: BatchOrder | None = None
-    """The order of data with several windows, which is planned while they are read."""
+    """The order of multi-window data, planned as the windows are read."""
     digests: tuple[str, ...] = ()
     """With several windows, the digest of the tokens of each one that was read."""
     evaluation: tuple[TokenTable, BatchOrder] | None = None
-    """The evaluation rows and their order, in which each epoch is one of the evaluation sets."""
+    """The validation rows and their order. Each epoch of the order is one validation set."""
     prompts: TokenTable | None = None
     """The prompts of the evaluation rows, if the run generates rollouts for them."""
 
@@ -149,14 +149,14 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, evaluate
     logger.info("%s: %s", where, data.report.describe())
     if data_config.train_ratio < 1:
         if len(dataset.windows) == 1 and not len(data.table.lengths):
-            raise DataError("data.train_ratio", "leaves no row to train on.", "Raise it, or add data.")
-        logger.info("data.train_ratio: training on %.3g %% of the training rows", 100 * data_config.train_ratio)
+            raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
+        logger.info("data.train_ratio: training on %.3g%% of the training rows", 100 * data_config.train_ratio)
     if not evaluates:
         return data
     if held_out is None:
         return _read_evaluation(resolved, folder, data)
     if data.is_fully_read and data.report.for_evaluation == data.report.used:
-        raise DataError("data.eval_ratio", "leaves no row to train on.", "Add data, or use data.eval.")
+        raise DataError("data.eval_ratio", "leaves no rows to train on.", "Add data, or use data.eval.")
     logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
     if config.objective.spec.row_kind == SUPERVISED:
         _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
@@ -167,16 +167,16 @@ def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background:
     """Returns the reader of the training rows. is_background: whether workers train at the same time."""
     mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
     wrong_kinds = {
-        kind: f"is a row of another kind: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch
+        kind: f"is a different kind of row: {mismatch[0]}" for kind, mismatch in mismatches.items() if mismatch
     }
     return WindowReader(dataset, "raylm-train", is_background=is_background, wrong_kinds=wrong_kinds)
 
 
 def warn_about_unused_content(report: DataReport) -> bool:
-    """Warns of a column with unused content in a later window, and returns whether there is one.
+    """Warns if a later window has a column with unused content, and returns whether it does.
 
-    It does not stop the run: the pieces of a window do not show how often a column has content in its file, and other
-    `columns` could not continue a run that has started.
+    This doesn't stop the run: one window can't show how often the column is filled in the whole file, and a run can't
+    be resumed with different `columns`.
     """
     for content in report.unused_content[:1]:
         error = content.to_error()
@@ -216,8 +216,8 @@ def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader,
     digests = [data.table.compute_digest()]
     if order is None:
         logger.info(
-            "data.train: reading all %s to count the steps. With training.max_steps in place of training.num_epochs, "
-            "a run starts after the first one",
+            "data.train: reading all %s to count the steps. With training.max_steps instead of training.num_epochs, "
+            "training starts after the first window",
             format_count(num_windows, "window"),
         )
         counter = StepCounter(config, data.table)
@@ -289,7 +289,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
         prompts, report = _tokenize_evaluation(resolved, as_prompts=True)
         if not len(prompts.lengths):
             raise DataError(
-                "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the section rollout."
+                "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."
             )
         data = replace(data, prompts=prompts)
     return _add_evaluation(config, data, table, table.weights.sources)

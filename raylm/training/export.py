@@ -1,4 +1,4 @@
-"""Exports the model of a run in the format of transformers, and its adapter in that of PEFT.
+"""Exports a run's model in Transformers format, and its adapter in PEFT format.
 
 Every export is made from a checkpoint, on the CPU. `export_checkpoint` writes the files, and reads them back to compare
 them with the trained weights (models/export/). `raylm export` calls it through `export_run`; runs and sweeps call it
@@ -73,7 +73,7 @@ _NUM_ROUNDS = 7
 def prepare_export_tokenizer(
     config: TrainConfig, tokenizer: "PreTrainedTokenizerBase | None" = None
 ) -> "tuple[PreTrainedTokenizerBase, list[str]]":
-    """Returns the tokenizer with the chat template of the training, and the control tokens that end assistant turns.
+    """Returns the tokenizer with the training chat template, and the control tokens that end assistant turns.
 
     tokenizer: the tokenizer of the model, if it is already loaded. Its chat template is replaced.
     """
@@ -107,13 +107,13 @@ class ExportResult(ReadableResult):
     dtype: str
     """Data type of the weights in `export_dir`: bf16, fp16 or fp32."""
     kept_ratio: float | None
-    """Fraction of the training's change that the written files keep, from 0 to 1. None if it cannot be measured."""
+    """Fraction of the fine-tuning update preserved in the export, from 0 to 1. None if it can't be measured."""
 
 
 def export_run(
     run: RunDir, step: int | str | None = None, dtype: str | None = None, *, trust_remote_code: bool = False
 ) -> ExportResult:
-    """Exports a checkpoint of a run. It replaces the exported model. Implements `raylm.export`."""
+    """Exports one of a run's checkpoints, replacing any earlier export. Implements `raylm.export`."""
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if dtype is not None:
         config = config.model_copy(
@@ -254,8 +254,8 @@ def _check_disk_space(config: TrainConfig, run: RunDir, model: nn.Module) -> Non
     num_weights = sum(weight.numel() for weight in model.parameters())
     num_bytes = (num_in_experts + num_weights) * read_stored_dtype(config.model).itemsize
     if num_in_experts and shutil.disk_usage(run.path).free < num_bytes:
-        problem = f"has less than the {num_bytes / 1e9:,.1f} GB of free space for a copy of the experts and the export."
-        raise ModelError(str(run.path), problem, "Make room, and run raylm export.")
+        problem = f"needs {num_bytes / 1e9:,.1f} GB of free space for the export and a copy of the experts."
+        raise ModelError(str(run.path), problem, "Free up disk space, then run raylm export.")
 
 
 def _export_adapter(

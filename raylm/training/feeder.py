@@ -1,8 +1,8 @@
-"""The feeder: an actor on the node of the driver that prepares the windows after the first one, while the run trains.
+"""Streams data to the workers: an actor on the driver's node prepares every window after the first during training.
 
-A worker asks for the next window when it begins one. The feeder reads it (data/tokenization/window_reader.py), checks,
-shuffles and packs it once for all workers, and keeps it in the object store of its own node. So a lost node takes no
-window with it. A window depends only on its epoch and its number, so the feeder has no state that a restart would lose.
+When a worker starts a window, it requests the next. The feeder reads (data/tokenization/window_reader.py), checks,
+shuffles and packs it once for all workers, and keeps it in its own node's object store, so losing a worker node loses
+no data. A window depends only on its epoch and number, so the feeder can restart safely.
 """
 
 import json
@@ -127,7 +127,7 @@ class WindowPlanner:
         file = self._job.run.windows / f"{number:06d}.sha256"
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
-            problem = "has other tokens than before, for example because an image has changed or cannot be read."
+            problem = "produced different tokens this time, possibly because an image has changed or cannot be read."
             remedy = f"Restore the files. To accept them, delete {file}; the run may then repeat or skip rows."
             raise DataError(f"data.train, window {number + 1}", problem, remedy)
         if not file.is_file():
@@ -147,7 +147,7 @@ class WindowPlanner:
 
 
 class Feeder:
-    """The actor. It prepares one window at a time, and responds to all workers meanwhile.
+    """An actor that prepares one window at a time while staying responsive to all workers.
 
     It gets its job with each call, because Ray may lose large arguments of a constructor before a restart.
     """
@@ -160,8 +160,7 @@ class Feeder:
         self._windows: dict[tuple[int, int], Future[ObjectRef[Window]]] = {}
 
     def get(self, job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> "list[ObjectRef[Window]]":
-        """Returns the reference of a window. Raises DataError. References are in lists, so that Ray does not resolve
-        them."""
+        """Returns a window's object ref, wrapped in a list so that Ray doesn't resolve it. Raises DataError."""
         key = (epoch, number)
         with self._lock:
             future = self._windows.pop(key, None) or self._thread.submit(self._publish, job[0], epoch, number)
@@ -221,8 +220,8 @@ def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", epoc
 
 
 def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
-    """Returns the counts of all windows that the attempts of a run have read. Appends the rejected rows of the feeder
-    to those of the driver, so each attempt calls it once. first_report: that of the first window."""
+    """Returns the counts for all windows read by any attempt. Call it once per attempt, because it appends the feeder's
+    rejected rows to the driver's. first_report: the first window's counts."""
     for path in sorted(run.windows.glob(f"*-{REJECTED_FILE}")):
         with path.open("rb") as rows, (run.path / REJECTED_FILE).open("ab") as all_rows:
             shutil.copyfileobj(rows, all_rows)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raylm.data.cache import Cache
 
 Report = Callable[[dict[str, float], AnyPath | None], None]
-"""Gets metrics, and the complete checkpoint that they belong to or None. It waits until all ranks have called it."""
+"""Reports metrics and their complete checkpoint, if any. Blocks until all ranks have called it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Resources:
     engine_gpu_share: float = 1.0
     """Fraction of a GPU for each engine of online training. Below 1, it shares the GPU with a worker."""
     threads: int | None = None
-    """CPU threads of each worker. Default: the CPUs of the node divided by its workers."""
+    """CPU threads per worker. Defaults to an equal share of the node's CPUs."""
     shares_nodes: bool = False
     """Whether other runs start on the same nodes at the same time, as the trials of a sweep do."""
 
@@ -76,7 +76,7 @@ class WorkerJob:
     reference_caches: "tuple[Cache, ...]" = ()
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
-    """The attempts that have made `start_from`, and then this one."""
+    """The attempts that produced `start_from`, followed by this attempt."""
     replay: ReplaySpan | None = None
     is_trial: bool = False
     """Whether the run is a sweep's trial, whose checkpoints are its reports."""
@@ -97,7 +97,7 @@ class WorkerJob:
         return retry(read_meta, self.start_from).step if self.start_from else 0
 
     def read_window_start(self) -> "WindowStart":
-        """Returns where the data begin that the steps after `start_from` need."""
+        """Returns where to start reading the data when resuming from `start_from`."""
         from raylm.data.batching.sampler import WindowStart
 
         return WindowStart(*retry(read_meta, self.start_from).window_start) if self.start_from else WindowStart()

@@ -1,4 +1,4 @@
-"""The list of pieces that is kept with a run, with which a refused resume names the rows that have changed."""
+"""Stores a list of the run's data pieces, so that a failed resume can say which rows changed."""
 
 import json
 from contextlib import suppress
@@ -19,8 +19,8 @@ def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
 
 
 def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> str:
-    """Returns a sentence that names the first piece in which data differ from those of an earlier run. Empty if there
-    is none, or no list to compare with. earlier_run: its run directory or URI."""
+    """Describes the first data piece that differs from an earlier run. Empty if nothing differs or there's no list to
+    compare with. earlier_run: its run directory or URI."""
     with suppress(OSError, ValueError, KeyError, StorageError):
         content = json.loads((earlier_run / PIECES_FILE).read_bytes())
         if content["piece_bytes"] == dataset.settings.config.max_piece_bytes:
@@ -31,14 +31,14 @@ def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> st
 def _describe_first_difference(earlier: list[list[str]], current: list[list[str]]) -> str:
     for before, now in zip_longest(earlier, current):
         if now is None:
-            return f"The rows {before[0]} are missing."
+            return f"Rows {before[0]} are missing."
         if before is None:
-            return f"The rows {now[0]} are new."
+            return f"Rows {now[0]} are new."
         if before[1] != now[1]:
             is_same_file = Path(before[0].rpartition(":")[0]).name == Path(now[0].rpartition(":")[0]).name
             if is_same_file:
                 return f"The first change is in {now[0]}."
-            return f"The rows {now[0]} are in the place of {before[0]}."
+            return f"Rows {now[0]} replaced {before[0]}."
     return ""
 
 

@@ -1,7 +1,7 @@
-"""`raylm replay`: repeats steps of a run, and compares the last one with its metrics.
+"""`raylm replay`: reruns training steps and compares the last step with its logged metrics.
 
-Each step is repeated with the settings of the attempt that has taken it, in a temporary run directory. If the settings
-have changed since the nearest checkpoint, the replay writes a checkpoint there and resumes, as the run did.
+Each step reruns in a temporary run directory with the settings it originally used. If the settings changed after the
+nearest checkpoint, the replay saves and resumes at that point, just as the run did.
 """
 
 import logging
@@ -38,7 +38,7 @@ from raylm.utils.remote_path import AnyPath, to_location
 logger = logging.getLogger(__name__)
 
 TOLERANCE = 1e-4
-"""Relative difference of metrics up to which a step counts as repeated: sums of another order in fp32."""
+"""Largest relative difference that counts as a match. It allows for a different fp32 summation order."""
 _SMALL = 1e-3
 """Differences of smaller values are relative to this one: the loss of policy gradients begins at 0."""
 _COMPARED = ("train/loss", "train/grad_norm", "train/learning_rate", "train/tokens")
@@ -55,7 +55,7 @@ class Replay(ReadableResult):
 
     step: int
     start: int
-    """Step of the checkpoint from which the run was repeated, or 0 for its beginning."""
+    """Checkpoint step that the replay started from, or 0 for the beginning of the run."""
     before: dict[str, float]
     """Metrics of the step in the original run."""
     now: dict[str, float]
@@ -67,7 +67,7 @@ class Replay(ReadableResult):
 
     @property
     def is_same(self) -> bool:
-        """Whether the difference can come from the order of sums."""
+        """Whether the difference is small enough to be explained by summation order."""
         return self.difference <= TOLERANCE
 
 
@@ -89,7 +89,7 @@ def replay(
 
 def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code: bool, owns_process: bool) -> Replay:
     if not (run.path / CONFIG_FILE).is_file():
-        raise RunDirError(str(run.store), "contains no run.", "Give a run directory, such as runs/train.")
+        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/train.")
     check_run_format(run.store)
     before = _read_step(run.store, step)
     checkpoints = {read_meta(path).step: to_location(path) for path in list_checkpoints(run.checkpoints)}
@@ -125,7 +125,7 @@ def _read_step(run_dir: AnyPath, step: int) -> dict[str, float]:
     lines = {line["step"]: line for line in read_metrics(run_dir) if "train/loss" in line}
     if step not in lines:
         near = sorted(lines, key=lambda logged: abs(logged - step))[:2]
-        raise RunDirError(str(run_dir), f"has no metrics of step {step}.", f"The nearest are of the steps {near}.")
+        raise RunDirError(str(run_dir), f"has no metrics for step {step}.", f"Nearest logged steps: {near}.")
     return {key: float(lines[step][key]) for key in _COMPARED if key in lines[step]}
 
 
@@ -143,10 +143,8 @@ def _find_stages(run: RunDir, start: int, step: int) -> list[Stage]:
         else:
             stages.append(stage)
     if not stages or (stages[0].first_step > start and not stages[0].attempt.origin):
-        problem = (
-            f"step {step} cannot be repeated: the settings of the steps since the checkpoint before it are unknown."
-        )
-        raise RunDirError(str(run.path), problem, "Another machine has taken them.")
+        problem = f"step {step} cannot be replayed: the settings used since the previous checkpoint are unknown."
+        raise RunDirError(str(run.path), problem, "Those steps ran on another machine.")
     return stages
 
 

@@ -1,7 +1,7 @@
-"""Resolves the configuration of a run once: paths, storage, the commit of the model, files, date and code.
+"""Resolves a run's configuration once: paths, storage, model commit, files, date and code.
 
-Everything later takes the ResolvedRun. A folder that gets another file, or a new commit on the hub, then cannot make
-two stages of a start disagree. `resolve` also makes the checks that need no heavy package.
+Later stages all use the ResolvedRun, so a new file in a folder or a new commit on the Hub can't make them disagree.
+`resolve` also runs the checks that need no heavy imports.
 """
 
 import os
@@ -32,15 +32,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedRun:
-    """A run whose inputs are decided. It means the same on every node and in every working directory."""
+    """A run with its inputs pinned, so it means the same on every node and in every working directory."""
 
     config: TrainConfig
-    """The settings with absolute paths, the commits of hub models, and the date of the run's first start."""
+    """The settings with absolute paths, the commits of Hub models, and the date of the run's first start."""
     tokenizer: "TokenizerSource"
     train_files: tuple[SourceFile, ...]
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
-    """Setting that names code of the user -> digest of this code."""
+    """Setting that names user code -> the code's digest."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
     agent_ignores_columns: bool = False

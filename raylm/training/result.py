@@ -1,4 +1,4 @@
-"""The end of a run: its last event, its report, and the result that `raylm.train` returns."""
+"""Finishes a run: writes its last event and report, and builds the result that `raylm.train` returns."""
 
 import json
 import logging
@@ -65,21 +65,21 @@ class TrainResult(ReadableResult):
     report: str = ""
     """Path or URI of report.html."""
     exported_step: int | None = None
-    """Step of the exported model: the last one, or the one with the lowest evaluation loss."""
+    """Step of the exported model: the last step, or the best by `checkpoint.metric`."""
     kept_ratio: float | None = None
-    """Fraction of the training's change that the exported model keeps, from 0 to 1. None if it is unknown."""
+    """Fraction of the fine-tuning update preserved in the export, from 0 to 1. None if unknown."""
 
     @property
     def metrics_dataframe(self) -> "pd.DataFrame":
-        """One row for each logged step, read from the run directory. The columns are `step`, `time` (Unix time) and the
-        metrics. A metric is NaN in steps in which it was not measured."""
+        """The logged metrics, one row per step, read from the run directory. The columns are `step`, `time` (Unix time)
+        and each metric, with NaN where it wasn't measured."""
         return read_metrics_dataframe(parse_path(self.run_dir))
 
     def __str__(self) -> str:
         rows = []
         if self.stopped:
             changes = {REQUESTED: "", TIME_LIMIT: "", NO_IMPROVEMENT: " and a higher training.early_stopping_patience"}
-            change = changes.get(self.stopped, " and other training.callbacks")
+            change = changes.get(self.stopped, " and different training.callbacks")
             advice = f"Continue with training.resume=auto{change}."
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
         labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
@@ -106,7 +106,7 @@ def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None
 
 def report_finished_run(run: RunDir) -> TrainResult:
     """Returns the result of a run that was already finished, and leaves no trace of this start."""
-    logger.info("%s is already finished, so nothing changes", run.store)
+    logger.info("%s is already finished; nothing to do", run.store)
     delete_path(run.start)
     return _read_result(run)
 

@@ -1,7 +1,7 @@
-"""Finds the checkpoint that a run resumes from, and checks that the settings and the data still match it.
+"""Finds the checkpoint to resume from, and checks that the settings and data still match it.
 
-A run continues from its newest checkpoint. Before the first one, it starts again at its first step and reuses its
-recorded rollouts, so its settings are then compared with those of its last attempt.
+A run continues from its latest checkpoint. If it has none yet, it restarts from its first step and reuses any recorded
+rollouts, so its settings are compared with the last attempt's instead.
 """
 
 import logging
@@ -27,19 +27,17 @@ from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
-_START_AGAIN = (
-    "Choose a new run.dir, or replace the run by one from the base model: run.overwrite=true training.resume=null."
-)
+_START_AGAIN = "Choose a new run.dir, or start over from the base model: run.overwrite=true training.resume=null."
 
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """The state that an attempt starts from. The default is that of a new run."""
+    """The state an attempt starts from. The defaults describe a new run."""
 
     checkpoint: AnyPath | None = None
     step: int = 0
     history: tuple[Attempt, ...] = ()
-    """The attempts that have made the checkpoint."""
+    """The attempts that produced the checkpoint."""
     origin: str | None = None
     """The checkpoint of another run that this one starts from, or None."""
     unsaved: Attempt | None = None
@@ -107,7 +105,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     if newest:
         raise CheckpointError(
             format_path(str(location)),
-            f"{run.store} contains its own checkpoints, the newest {newest.name}, which this run would mix with.",
+            f"{run.store} has its own checkpoints (newest: {newest.name}), which would get mixed with this run's.",
             "Choose a new run.dir, or set training.resume=auto to resume from the newest one.",
         )
     origin = hide_secrets(config.training.resume) if location else None
@@ -134,7 +132,7 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
         raise RunDirError(str(run.store), problem, f"Restore the checkpoint. Or: {_START_AGAIN}")
     unsaved = _find_unsaved(run)
     if unsaved and unsaved.origin != origin:
-        problem = f"contains a run that has started from {unsaved.origin or 'the base model'}."
+        problem = f"contains a run that started from {unsaved.origin or 'the base model'}."
         raise RunDirError(str(run.store), problem, f"Continue it with training.resume=auto. Or: {_START_AGAIN}")
     return unsaved
 
@@ -161,7 +159,7 @@ def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num
     def format_rate(length: int) -> str:
         return f"{config.optimizer.learning_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
 
-    line = f"step {step + 1} of {num_steps} steps, learning rate {format_rate(num_steps)}"
+    line = f"step {step + 1} of {num_steps}, learning rate {format_rate(num_steps)}"
     if previous_num_steps is None or previous_num_steps == num_steps:
         return line
     return f"{line} (with the previous {previous_num_steps} steps: {format_rate(previous_num_steps)})"

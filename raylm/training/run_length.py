@@ -1,4 +1,4 @@
-"""The order and the number of steps of a run: planned from the first window, counted, or estimated."""
+"""Works out a run's data order and step count, by planning from the first window, counting, or estimating."""
 
 import logging
 import math
@@ -62,7 +62,7 @@ def get_pass_options(config: TrainConfig, *, shares_prefixes: bool, world_size: 
 
 
 def plan_order(config: TrainConfig, lengths: np.ndarray, weights: SourceWeights | None) -> BatchOrder:
-    """Plans the order of training data that have one window.
+    """Plans the order of training data that fits in one window.
 
     lengths: see `TokenTable.unit_lengths`.
     weights: how often an epoch uses each sequence.
@@ -99,7 +99,7 @@ def estimate_order(config: TrainConfig, table: TokenTable, *, num_windows: int) 
 
 
 class StepCounter:
-    """Counts the steps of a run over several windows, which it gets one after the other."""
+    """Counts a multi-window run's steps, one window at a time."""
 
     def __init__(self, config: TrainConfig, table: TokenTable) -> None:
         """table: the first window."""
@@ -149,7 +149,7 @@ def plan_evaluation(config: TrainConfig, lengths: np.ndarray, sets: np.ndarray) 
         sequences = np.flatnonzero(sets == set_index)
         if not len(sequences):
             where = f"data.eval: {format_path(data_config.eval[set_index].path)}"
-            raise DataError(where, "no row can be used.", "Remove it, or check data.max_rows.")
+            raise DataError(where, "has no usable rows.", "Remove it, or check data.max_rows.")
         epoch = options.plan_window(lengths[sequences], None, epoch=0)
         epochs.append(EpochPlan(sequences[epoch.sequences], epoch.offsets))
     num_batches = tuple(math.ceil(epoch.num_packed_sequences / batch_size) for epoch in epochs)
@@ -167,16 +167,16 @@ def count_examples_per_step(order: BatchOrder, table: TokenTable) -> int:
 
 
 def describe_steps(order: BatchOrder, table: TokenTable) -> str:
-    """Returns the number of steps of an epoch and of the run, and of examples in a step. table: the first window."""
+    """Describes the steps per epoch, examples per step and total steps. table: the first window."""
     examples = format_count(count_examples_per_step(order, table), "example")
     epoch_length = format_count(order.steps_per_epoch[0], "step")
     if order.is_estimated:
         epoch_length = f"about {epoch_length}"
-    return f"an epoch has {epoch_length} of about {examples}, the run has {format_count(order.num_steps, 'step')}"
+    return f"{epoch_length} per epoch, about {examples} per step, {format_count(order.num_steps, 'step')} in total"
 
 
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
-    """Warns if the run has few steps, or a longer warm-up."""
+    """Warns if the run is very short, or shorter than its warmup."""
     training = config.training
     warmup = config.schedule.warmup_steps
     steps = format_count(num_steps, "step")
@@ -189,10 +189,10 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
             training.max_epochs,
         )
     elif num_steps < min(_FEW_STEPS, _FEW_STEPS_PER_EPOCH * training.max_epochs) and training.max_steps is None:
-        logger.warning("The run has only %s, so the model learns little. %s", steps, _suggest_more_steps(config))
+        logger.warning("The run has only %s, so the model won't learn much. %s", steps, _suggest_more_steps(config))
     if warmup > num_steps:
         logger.warning(
-            "schedule.warmup_steps=%d is longer than the run (%s), so the learning rate reaches only %.0f %% of its "
+            "schedule.warmup_steps=%d is longer than the run (%s), so the learning rate reaches only %.0f%% of its "
             "peak. Set schedule.warmup_steps=0 and schedule.warmup_ratio=0.1.",
             warmup,
             steps,

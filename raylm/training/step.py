@@ -35,11 +35,11 @@ class StepOutput:
     grad_norm: float
     """Norm before clipping. Infinite if the loss scaler has skipped the update."""
     tokens: int
-    """Number of tokens of all ranks."""
+    """Number of tokens across all ranks."""
     computed_tokens: int
-    """Number of tokens of all ranks without the repeats of shared prefixes."""
+    """Number of tokens across all ranks, counting shared prefixes once."""
     loss_tokens: int
-    """Number of labels of all ranks."""
+    """Number of labels across all ranks."""
 
 
 def train_step(
@@ -82,7 +82,7 @@ def train_step(
     sums = accumulate_gradients(
         strategy, local_batches, units=units, precision=precision, heartbeat=heartbeat, scaler=scaler, losses=losses
     )
-    heartbeat(f"takes step {step}")
+    heartbeat(f"is taking step {step}")
     norm = torch.as_tensor(strategy.compute_grad_norm())
     results = (norm.view(1), totals, strategy.sum_over_ranks(sums), *losses)
     # The host waits for the GPU only here.
@@ -97,8 +97,8 @@ def train_step(
     if not (math.isfinite(loss) and math.isfinite(grad_norm)):
         raise TrainingError(
             f"step {step}",
-            f"the loss is {loss} and the gradient norm {grad_norm}; the weights were not updated.",
-            f"{remedy} `raylm explain RUN` shows damaged rows, which need a new run.",
+            f"the loss is {loss} and the gradient norm is {grad_norm}; the weights were not updated.",
+            f"{remedy} `raylm explain RUN` shows bad rows; fixing them requires a new run.",
         )
     if grad_norm > max_grad_norm:
         strategy.clip_gradients(max_grad_norm, norm)
@@ -118,7 +118,7 @@ def accumulate_gradients(
 ) -> Tensor:
     """Adds the gradients of the summed loss divided by `units`. Returns this rank's sums of the loss and the metrics.
 
-    losses: a list to which the losses of the rows of each micro-batch are appended.
+    losses: a list that collects each micro-batch's per-example losses.
     """
     totals = torch.zeros((), device=strategy.device)
     factor = scaler.scale if scaler else 1.0
@@ -127,7 +127,7 @@ def accumulate_gradients(
     keeps_copies = strategy.keeps_copies(len(micro_batches))
     with torch.autocast(strategy.device.type, enabled=False):  # copies last until the outermost context ends
         for index, batch in enumerate(micro_batches):
-            heartbeat(f"computes micro-batch {index + 1} of {len(micro_batches)}")
+            heartbeat(f"is computing micro-batch {index + 1} of {len(micro_batches)}")
             batch = batch.to(strategy.device)
             # The context includes the forward pass, because DDP decides there whether to synchronize gradients.
             with strategy.accumulate(last=index == len(micro_batches) - 1):

@@ -1,4 +1,4 @@
-"""The Ray Tune callback that writes trials to their folders, shows their progress, and keeps to the budget."""
+"""The Ray Tune callback that writes trials to their folders, shows their progress, and enforces the budget."""
 
 import logging
 import re
@@ -39,7 +39,7 @@ class TrialRecorder(JsonLoggerCallback):
     """Keeps `trials` and their files up to date. As a logger, it also writes the results for Tune's `ResultGrid`."""
 
     def __init__(self, configs: TrialConfigs, cluster: ClusterConfig, scored_rows: str, *, retry_failed: bool) -> None:
-        """Reads the earlier trials. Raises DataError if they were scored on other rows than `scored_rows`."""
+        """Reads the earlier trials. Raises DataError if the rows they were scored on don't match `scored_rows`."""
         super().__init__()
         self.configs = configs
         self.trials = read_trials(configs.sweep_dir)
@@ -70,7 +70,7 @@ class TrialRecorder(JsonLoggerCallback):
         """Returns whether the budget allows a new trial with this number."""
         has_room = number < self._num_trials if self._num_trials else self._num_failures < _MAX_FAILURES
         if not has_room and not self._num_trials:
-            logger.warning("%d trials in a row have failed, so the sweep starts no more", _MAX_FAILURES)
+            logger.warning("%d consecutive trials failed, so no more will be started", _MAX_FAILURES)
         return has_room and not self._is_over()
 
     def interrupt(self) -> None:
@@ -142,7 +142,9 @@ class TrialRecorder(JsonLoggerCallback):
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs that Tune restarts a trial."""
-        logger.warning("trial %d was lost and resumes from its checkpoint: %s", int(str(trial)), self._explain(trial))
+        logger.warning(
+            "trial %d was lost and is resuming from its checkpoint: %s", int(str(trial)), self._explain(trial)
+        )
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Ends a failed trial, and keeps it from winning `get_best_result` with an earlier report."""

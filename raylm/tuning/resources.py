@@ -1,4 +1,4 @@
-"""Resources of a sweep: how many trials run at a time, and whether the cluster can run one at all."""
+"""Works out how many trials can run concurrently, and whether the cluster can run any at all."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
         raise ClusterError(
             "resources",
             f"a trial needs {format_count(workers * cpus, 'CPU')} ({cpus} per worker), but this machine has {cores}.",
-            "Use fewer workers or CPUs, or set cluster.address in the base.",
+            "Use fewer workers or CPUs, or set cluster.address in the base config.",
         )
     trials = max(1, cores // (workers * cpus)) if concurrency == "auto" else concurrency
     return max(cores, trials * workers * cpus + DATA_CPUS)

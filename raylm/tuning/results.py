@@ -1,4 +1,4 @@
-"""Final results of a sweep: the best trial and its exported model, best.yaml and results.csv."""
+"""Writes a sweep's final results: the best trial's exported model, best.yaml and results.csv."""
 
 import csv
 import io
@@ -84,7 +84,7 @@ class SweepResult(ReadableResult):
 
     @property
     def trials_dataframe(self) -> "pd.DataFrame":
-        """One row for each trial, the best first, read from results.csv (docs/sweeps.md)."""
+        """One row per trial, best first, read from results.csv (docs/sweeps.md)."""
         import pandas as pd
 
         # By default, pandas would read a value such as `None` as missing.

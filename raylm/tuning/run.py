@@ -54,8 +54,7 @@ class SweepOutline:
 
 
 def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
-    """Checks a sweep and its data without starting it. source: file of the configuration, for error messages. Raises
-    RaylmError."""
+    """Checks a sweep and its data without starting it. source: the config file, for errors. Raises RaylmError."""
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     from raylm.tuning.datasets import SweepData
@@ -71,8 +70,8 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
 
 
 def run_sweep(config: SweepConfig, source: str = "") -> SweepResult:
-    """Runs a new sweep. source: file of the configuration, for error messages. Raises RaylmError; errors in the
-    configuration are found before Ray starts."""
+    """Runs a new sweep. source: the config file, for errors. Raises RaylmError; configuration errors are caught before
+    Ray starts."""
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     with lock_file(sweep_dir / MARKER):
@@ -126,7 +125,7 @@ def _check_unused(sweep_dir: Path) -> None:
 
 
 def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_failed: bool = False) -> SweepResult:
-    """Continues a sweep. Trials that have ended do not run again; others continue from their newest checkpoints.
+    """Resumes a sweep. Completed trials are skipped, and the rest continue from their latest checkpoints.
 
     overrides: new values of settings that may change, such as `budget.trials`.
     retry_failed: whether failed trials continue too.
@@ -135,7 +134,7 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
     folder = to_local_path(sweep_dir).resolve()
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
-        raise RunDirError(str(folder), "contains no sweep.", "Use the dir of a sweep.")
+        raise RunDirError(str(folder), "contains no sweep.", "Pass a sweep's directory.")
     trials = read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
     resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
@@ -177,7 +176,7 @@ def _check_urls(config: SweepConfig) -> None:
         if hide_secrets(value) != value:
             raise ConfigError(
                 name,
-                "has a URL with a query, such as the signature of a presigned URL, which no file may contain.",
+                "has a URL with a query string, such as a presigned URL's signature, which raylm never writes to disk.",
                 "Download the data, or remove the query.",
             )
 

@@ -163,7 +163,7 @@ def _build_tune_space(configs: TrialConfigs) -> dict[str, Domain]:
     distributions = {}
     for key, alternatives in space.items():
         for other in sorted(find_dependencies(alternatives) & space.keys()):
-            problem = f"depends on space.{other}, but Ray Tune's searchers support no conditions."
+            problem = f"depends on space.{other}, but Ray Tune's searchers don't support conditions."
             raise ConfigError(f"space.{key}", problem, "Remove `when` and `suggested`, or set search=optuna.")
         if dimension := find_active_dimension(alternatives, configs.base_settings):
             distributions[key] = build_distribution(dimension)

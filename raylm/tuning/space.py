@@ -1,4 +1,4 @@
-"""Points of a sweep's search space: hyperparameters by dotted key. A dimension can depend on other settings."""
+"""Builds points in a sweep's search space: hyperparameters by dotted key. Dimensions can depend on other settings."""
 
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +23,7 @@ MAX_GRID = 100_000
 
 
 def sort_keys(space: Space) -> list[str]:
-    """Returns the keys, each after those that its conditions refer to. Raises ConfigError for circular conditions."""
+    """Returns the keys in dependency order. Raises ConfigError for circular conditions."""
     sorted_keys: list[str] = []
     while len(sorted_keys) < len(space):
         waiting = [key for key in space if key not in sorted_keys]
@@ -58,8 +58,8 @@ def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, Di
 
 
 def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
-    """Returns the first dimension whose conditions are met, or None. A suggested range is replaced by that of the
-    optimizer for the method. Raises ConfigError for an unknown optimizer."""
+    """Returns the first dimension whose conditions are met, or None. A suggested range resolves to the optimizer's
+    range for the training method. Raises ConfigError for an unknown optimizer."""
     for dimension in alternatives:
         if all(
             values.get(key) in (wanted if isinstance(wanted, list | tuple) else [wanted])
@@ -95,7 +95,7 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
 
 
 def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
-    """Returns all points. Later keys vary fastest. The values of a range have equal distances on its scale. Raises
+    """Returns all grid points. Later keys vary fastest, and a range's values are evenly spaced on its scale. Raises
     ConfigError if there are more than MAX_GRID."""
     points: list[Settings] = [{}]
     for key in sort_keys(space):

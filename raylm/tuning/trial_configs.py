@@ -1,4 +1,4 @@
-"""Training configurations of a sweep's trials, and their checks before Ray starts."""
+"""Builds each trial's training configuration, and checks it before Ray starts."""
 
 import json
 import logging
@@ -44,7 +44,7 @@ Samples = list[tuple[Settings, ResolvedRun]]
 
 
 def inline_base(config: SweepConfig) -> SweepConfig:
-    """Returns the configuration with the content of the base file, which may change later, and with the date of all
+    """Returns the configuration with the base file inlined, since it may change later, and one date pinned for all
     trials. Raises ConfigError."""
     if isinstance(config.base, str):
         base = read_scalars(read_yaml(Path(config.base)), {Any})
@@ -138,7 +138,7 @@ class TrialConfigs:
         if resources.gpus_per_worker and resources.gpus_per_worker < 1 and workers > 1:
             raise ConfigError(
                 "resources.gpus_per_worker",
-                f"{resources.gpus_per_worker:g} excludes cluster.num_workers={workers}: workers of one trial cannot "
+                f"{resources.gpus_per_worker:g} conflicts with cluster.num_workers={workers}: a trial's workers cannot "
                 "share a GPU.",
                 "Set gpus_per_worker=1.",
             )
@@ -187,7 +187,7 @@ class TrialConfigs:
             intervals = {"interval_steps": steps, "saves_per_epoch": per_epoch, "interval_minutes": None}
             return {f"checkpoint.{name}": value for name, value in intervals.items()}
         if self.config.scheduler.name != "none":
-            problem = "needs reports during a trial, but trials report only at their end."
+            problem = "needs intermediate reports, but trials report only when they finish."
             raise ConfigError(f"scheduler {self.config.scheduler.name}", problem, f"Set {key}.")
         return {}
 
@@ -196,11 +196,11 @@ class TrialConfigs:
         return build_grid(self.config.space, self.base_settings)
 
     def check(self) -> Samples:
-        """Makes all checks that are possible before Ray starts. Raises RaylmError.
+        """Runs every check that's possible before Ray starts. Raises RaylmError.
 
-        Each point of a grid, or else a sample that consists of choices and ends of ranges, must be a valid
-        configuration with an optimizer that supports it. Some of them, which together contain each value, also pass the
-        checks that `raylm train` makes. Returns these samples.
+        Every grid point (or, for other searches, a sample of choices and range endpoints) must be a valid configuration
+        that its optimizer supports. A subset that covers every value also goes through the `raylm train` checks, and is
+        returned.
         """
         if self.config.search.name == "grid":
             points = self.build_grid()
@@ -212,7 +212,9 @@ class TrialConfigs:
             if not any(key in point for point in points):
                 logger.warning("space.%s is not used, because its `when` conditions are not met", key)
             if key.startswith(_DEFINED_BY.get(self.metric.rpartition("/")[2], ())):
-                logger.warning("space.%s can change what %s measures. Rank trials by an accuracy", key, self.metric)
+                logger.warning(
+                    "space.%s can change what %s measures. Rank trials by accuracy instead", key, self.metric
+                )
         if not any(points):
             raise ConfigError(
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
@@ -231,8 +233,8 @@ class TrialConfigs:
         return [(settings, self.check_trial(config, settings)) for config, settings in samples]
 
     def check_trial(self, config: TrainConfig, settings: Mapping[str, Any]) -> ResolvedRun:
-        """Resolves a trial, and makes the checks that `raylm train` makes before it starts Ray: the slow ones once for
-        trials that differ only in settings that they ignore. Raises RaylmError that names the trial's settings."""
+        """Resolves a trial and runs the checks that `raylm train` runs before starting Ray. Slow checks aren't repeated
+        for trials that differ only in irrelevant settings. Raises RaylmError with the trial's settings."""
         _check_optimizer(config, settings)
         relevant_settings = json.dumps(config.model_dump(mode="json", exclude=_IGNORED_SETTINGS), sort_keys=True)
         with _name_trial_in_errors(settings):
@@ -264,7 +266,7 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
         if metric in METRIC_NAMES and metric.startswith("eval/") and not config.data.has_evaluation:
             remedy = "Set data.eval or data.eval_ratio, or choose another metric."
             raise ConfigError("metric", f"{metric} needs data.eval.", remedy)
-        raise ConfigError("metric", f"{metric!r} is not a metric of a run.", suggest_name(metric, known))
+        raise ConfigError("metric", f"{metric!r} is not a known metric.", suggest_name(metric, known))
 
 
 def _check_optimizer(config: TrainConfig, settings: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The agent loop of environments: multi-turn conversations in which tools or a simulated user reply to the model."""
+"""The built-in agent loop: multi-turn conversations in which tools or a simulated user reply to the model."""
 
 import asyncio
 import inspect
@@ -23,7 +23,7 @@ from raylm.utils.imports import describe_error, load_function
 Message = dict[str, Any]
 """A message in OpenAI's JSON format."""
 Tool = Callable[..., Any]
-"""A function of the user that the model can call."""
+"""A user-defined function that the model can call."""
 Tools = Mapping[str, Tool]
 
 _HOOKS = ("reset", "step", "get_reward")
@@ -63,7 +63,7 @@ class Environment:
 
 
 def load_environment(config: RolloutConfig) -> Environment:
-    """Imports the environment of a run. Raises ConfigError, also for a tool without types or descriptions."""
+    """Imports a run's environment. Raises ConfigError, including for tools without types or descriptions."""
     loaded = [load_function(path, "rollout.environment") for path in config.code_paths]
     source: type | SimpleNamespace
     functions: Tools
@@ -96,8 +96,8 @@ def _name_tools(paths: Sequence[str], functions: Sequence[Tool]) -> Tools:
     for path, function in zip(paths, functions, strict=True):
         name = getattr(function, "__name__", "")
         if not name.isidentifier() or name in tools:
-            remedy = "The model calls a tool by its name, so define each one with `def` and another name."
-            raise ConfigError("rollout.environment", f"{path} has no name of its own.", remedy)
+            remedy = "The model calls tools by name, so define each tool with `def` and a unique name."
+            raise ConfigError("rollout.environment", f"{path} has no unique name.", remedy)
         tools[name] = function
     return tools
 
@@ -116,7 +116,7 @@ def _build_schemas(tools: Sequence[Tool]) -> list[dict[str, Any]]:
     try:
         return [get_json_schema(tool) for tool in tools]
     except Exception as error:  # transformers has an exception for each fault
-        remedy = "Each parameter of a tool needs a type, and a line under `Args:` in the docstring."
+        remedy = "Give each tool parameter a type annotation and a line under `Args:` in the docstring."
         raise ConfigError("rollout.environment", f"{first_line(error).rstrip('.!')}.", remedy) from None
 
 
@@ -190,7 +190,7 @@ def _converse(
 
 
 def to_openai_format(messages: Sequence[Message]) -> list[Message]:
-    """Returns messages in which each tool call has an id, which its result repeats, and its arguments are JSON text."""
+    """Returns the messages with JSON-encoded tool arguments, and ids that link each tool call to its result."""
     converted = list[Message]()
     ids = deque[str]()
     for message in map(dict, messages):

@@ -1,7 +1,7 @@
-"""The fork server of agents and environments, and the code that loads and runs them (runner.py has the contract).
+"""Loads and runs agents and environments from a fork server. See runner.py for the contract.
 
-The server never imports the agent. A trial import in a child process shows which installed packages it needs. The
-server imports these, so a conversation only executes the user's own files.
+The server never imports the agent. A test import in a child process finds the installed packages it needs, and the
+server preloads them, so each conversation only has to execute the user's own files.
 """
 
 import gc
@@ -137,7 +137,7 @@ def _run_command(config: RolloutConfig, assignment: Assignment) -> None:
     process = subprocess.Popen(config.command, stdin=subprocess.PIPE, text=True)
     process.communicate(json.dumps(_build_agent_row(assignment)))
     if process.returncode:
-        raise AgentFailure(f"ended its process with exit code {process.returncode}")
+        raise AgentFailure(f"exited with code {process.returncode}")
 
 
 def _preload(config: RolloutConfig) -> None:

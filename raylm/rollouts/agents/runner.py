@@ -1,4 +1,4 @@
-"""Runs the agents of online training, and the environments with tools.
+"""Runs agents and tool environments during online training.
 
 The contract with the user's code (docs/online-training.md, "What agents and environments can rely on"):
 
@@ -9,11 +9,11 @@ The contract with the user's code (docs/online-training.md, "What agents and env
 4. Tools. The model can call only the tools whose schemas it gets (environments.py).
 5. Event loop. All asynchronous calls of a conversation run in one event loop.
 6. Time limits. The parent process enforces them, so an agent cannot disable them (supervisor.py).
-7. End. `close` runs, also after an error or a timeout. Then all child processes are ended.
+7. End. `close` runs, even after an error or timeout. Then all child processes are terminated.
 
     engine: AgentRunner --socket--> fork server --fork--> supervisor --fork--> conversation --> its child processes
 
-The fork server has imported the installed packages that the agent needs. Importing the agent itself there would be
+The fork server preloads the installed packages that the agent needs. Importing the agent itself there would be
 faster, but all conversations would share its clients and random generators.
 """
 
@@ -35,17 +35,17 @@ from raylm.config.rollout import RolloutConfig
 from raylm.errors import ConfigError
 
 LIMIT_REACHED = "the conversation ended because it has reached"
-"""Start of the problem that an environment reports if its conversation was not complete."""
+"""Prefix of the problem an environment reports when its conversation is cut short."""
 CONTEXT_IS_FULL = re.compile("maximum (context|model) length")
 """Part of vLLM's error for a prompt that is too long."""
 SEED_BITS = 31
-"""Size of the seeds. All common generators accept such numbers."""
+"""Seed size, small enough for all common random generators."""
 
 _MAX_CONVERSATIONS = 512
 
 
 class AgentOutcome(NamedTuple):
-    """How an agent has ended its conversation."""
+    """The outcome of an agent's conversation."""
 
     reward: float | None
     """None if the agent gives no reward."""
@@ -57,7 +57,7 @@ class AgentOutcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Seeds:
-    """The seed of a conversation, and the seed that it shares with the other conversations about its prompt."""
+    """A conversation's own seed, and the seed shared by all conversations for the same prompt."""
 
     conversation: int
     group: int
@@ -74,10 +74,10 @@ class Assignment:
 
 @dataclass(frozen=True)
 class AgentInfo:
-    """The properties of an agent that a trial import shows."""
+    """What a test import reveals about an agent."""
 
     tools: tuple[dict[str, Any], ...] = ()
-    """Schemas of the tools of an environment."""
+    """The environment's tool schemas."""
     lacks_reward: bool = False
     """Whether it is an environment class without `get_reward`."""
     libraries: tuple[str, ...] = ()
@@ -87,7 +87,7 @@ class AgentInfo:
 
 
 def inspect_agent(config: RolloutConfig) -> AgentInfo:
-    """Imports the agent or environment in another process, in which OPENAI_BASE_URL leads to no model.
+    """Imports the agent or environment in a separate process, with a placeholder OPENAI_BASE_URL.
 
     Raises ConfigError if the agent cannot be loaded, or if its command does not exist.
     """
@@ -101,7 +101,7 @@ def inspect_agent(config: RolloutConfig) -> AgentInfo:
     with process, connection, connection.makefile("rb") as stream:
         reply = stream.read()
     if not reply:
-        raise ConfigError(setting, f"the process that loads it ended with exit code {process.returncode}.")
+        raise ConfigError(setting, f"the process loading it exited with code {process.returncode}.")
     info: AgentInfo | ConfigError = pickle.loads(reply)  # noqa: S301  (from our own process)
     if isinstance(info, ConfigError):
         raise info
@@ -109,7 +109,7 @@ def inspect_agent(config: RolloutConfig) -> AgentInfo:
 
 
 class AgentRunner:
-    """Starts the agent of a run once for each conversation. Belongs to an event loop."""
+    """Launches the run's agent once per conversation. Tied to a single event loop."""
 
     def __init__(self, config: RolloutConfig) -> None:
         self._config = config
@@ -132,12 +132,12 @@ class AgentRunner:
             except ConnectionError:
                 reply = b""
         if not reply:
-            return AgentOutcome(None, "could not run: the process that starts it has ended", has_failed=True)
+            return AgentOutcome(None, "could not run: its launcher process has exited", has_failed=True)
         outcome: AgentOutcome = pickle.loads(reply)  # noqa: S301  (from our own process)
         return outcome
 
     def close(self) -> None:
-        """Ends the fork server. It also ends with this process."""
+        """Stops the fork server, which otherwise exits with this process."""
         if self._server:
             process, connection = self._server
             connection.close()

@@ -1,7 +1,7 @@
-"""An OpenAI-compatible server that records the tokens of each conversation, for agents and environments.
+"""An OpenAI-compatible server that records each agent or environment conversation as tokens for training.
 
-It is vLLM's own server, in the process of the engine and only reachable from its machine. Each conversation has its own
-URL. Tokens are recorded where the server calls the engine, so the record covers all routes, templates and parsers.
+It's vLLM's own server, running in the engine's process and reachable only from that machine. Each conversation gets its
+own URL. Recording happens where the server calls the engine, so it covers all routes, templates and parsers.
 """
 
 import asyncio
@@ -59,11 +59,11 @@ class RolloutSequence(NamedTuple):
         )
 
     def with_input(self, ids: Sequence[int]) -> "RolloutSequence":
-        """Returns the sequence with tokens that the model has not sampled."""
+        """Returns the sequence extended with input tokens, which the model didn't sample."""
         return self._extend(ids, [0.0] * len(ids), [-1] * len(ids))
 
     def with_completion(self, output: "CompletionOutput") -> "RolloutSequence":
-        """Returns the sequence with a finished completion."""
+        """Returns the sequence extended with a finished completion."""
         candidates = zip(output.token_ids, output.logprobs, strict=True)
         steps = [int(span.version) for span in output.weight_versions or () for _ in range(span.start, span.end)]
         return self._extend(output.token_ids, [values[token].logprob for token, values in candidates], steps)
@@ -75,12 +75,12 @@ class _Call(NamedTuple):
 
 
 class ConversationRecorder:
-    """Records the model calls of one conversation, and joins them to sequences.
+    """Records a conversation's model calls and joins them into training sequences.
 
-    A prompt whose text continues an earlier prompt and its completion gets the tokens of that call, because the
-    tokenizer could split the text of the completion in another way than it was sampled. Other prompts begin a new
-    sequence, for example if the chat template removes earlier thinking, or if an agent shortens its history. So the
-    model is trained on exactly the prompts that it gets from a server.
+    If a prompt continues an earlier prompt and completion, it reuses that call's tokens, because retokenizing the text
+    might not reproduce the sampled tokens. Any other prompt starts a new sequence, for example when the chat template
+    drops earlier thinking or an agent trims its history. The model therefore trains on exactly the prompts it would get
+    from a server.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class ConversationRecorder:
     ) -> None:
         """Starts an empty record.
 
-        make_params: returns the SamplingParams for those of a request, and its number in the conversation.
+        make_params: maps a request's SamplingParams and position in the conversation to the parameters to use.
         max_tokens: `rollout.max_tokens`.
         """
         self._max_tokens = max_tokens
@@ -122,7 +122,7 @@ class ConversationRecorder:
 
     @property
     def messages(self) -> list[dict[str, Any]]:
-        """All messages. Those of the model are full completions, although the agent got their thinking separately."""
+        """All messages. The model's are full completions, even though the agent received the thinking separately."""
         messages = self._completed_messages or self._messages  # a refused request repeats the last completion
         earlier = [completion for _, completion in self._completions[:-1]]
         turns = _restore_reasoning(messages[self._num_prompt_messages :], earlier)
@@ -134,7 +134,7 @@ class ConversationRecorder:
         return self.messages[self._num_prompt_messages :]
 
     def record_request(self, content: dict[str, Any]) -> None:
-        """Remembers the messages of a request, and its limit for the completion."""
+        """Records a request's messages and completion token limit."""
         limits = [content.get(key) for key in _LIMIT_KEYS]
         self._agent_limits += [limit for limit in limits if isinstance(limit, int) and limit < self._max_tokens]
         messages = content.get("messages") or content.get("input")
@@ -148,11 +148,11 @@ class ConversationRecorder:
     async def generate(
         self, generate: Generate, prompt: "TokensPrompt", params: "SamplingParams", *args: Any, **options: Any
     ) -> "AsyncIterator[RequestOutput]":
-        """Does the same as `generate`, with the recorded tokens and the sampling parameters of the training."""
+        """Wraps `generate` to use the recorded tokens and the run's sampling parameters."""
         structured = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
         if params.n > 1 or (structured and not structured.structural_tag) or prompt.get("multi_modal_data"):
             raise make_validation_error(
-                "Training supports requests for one completion, without images, structured outputs or forced calls."
+                "Training requests must ask for one completion, without images, structured outputs or forced tool calls."
             )
         number = self._num_calls
         self._num_calls += 1
@@ -237,7 +237,7 @@ def _get_completion(text: str) -> ParsedCompletion:
 
 
 def record_calls(engine: "AsyncLLM") -> None:
-    """Records from now on the engine requests that the HTTP requests of conversations make."""
+    """Starts recording the engine calls made by conversations' HTTP requests."""
 
     def generate_and_record(
         generate: Generate, prompt: "TokensPrompt", params: "SamplingParams", *args: Any, **options: Any
@@ -258,7 +258,7 @@ class AgentServer:
         self._port = port
         self._conversations: dict[str, ConversationRecorder] = {}
         self.server: asyncio.Task[None] | None = None
-        """Python would delete a task without a reference."""
+        """Keeps the task from being garbage collected."""
 
     @contextmanager
     def serve_conversation(self, conversation: ConversationRecorder) -> Iterator[str]:
@@ -312,13 +312,13 @@ class AgentServer:
 
 
 def resolve_template_and_parser(tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> tuple[str, str | None]:
-    """Returns the chat template of the training, and vLLM's parser for its tool calls. None: the format is unknown."""
+    """Returns the training chat template and vLLM's tool call parser for it (None if the format is unknown)."""
     template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).to_jinja(data.system)
     return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
 async def start_agent_server(engine: "AsyncLLM", tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> AgentServer:
-    """Starts the server in this event loop, with the chat template of the training."""
+    """Starts the server in this event loop, using the training chat template."""
     import uvicorn
 
     settings = make_default_server_args()

@@ -1,9 +1,8 @@
-"""Runs an agent in a child process, enforces its time limits, and ends all processes that it has started.
+"""Runs an agent in a child process, enforces its time limits, and cleans up every process it starts.
 
-The parent keeps the clock, because an agent can replace timers and catch exceptions. At a limit it sends a signal,
-which raises an exception in the child, so that `finally` blocks and `close` run. It kills a child that does not react.
-Each conversation has its own parent, which adopts orphaned processes and therefore also finds daemons. The cost is a
-second fork.
+The parent tracks time, because an agent can replace timers and catch exceptions. On a timeout, a signal raises an
+exception in the child so that `finally` blocks and `close` still run. An unresponsive child is killed. At the cost of a
+second fork, each conversation gets its own parent, which adopts orphans and so catches daemons too.
 """
 
 import asyncio
@@ -44,7 +43,7 @@ _FRAME = re.compile(r'File "(.*)", line (\d+) in (.*)')
 
 
 class AgentFailure(Exception):
-    """A failure that its message describes completely, so the log names no line of code."""
+    """A self-explanatory failure, logged without a source location."""
 
 
 class Interrupted(KeyboardInterrupt):
@@ -99,7 +98,7 @@ def supervise(
 
 
 class AgentContext:
-    """The event loop, the time limits and the cleanup of an agent. It is used in the child process."""
+    """Manages an agent's event loop, time limits and cleanup in the child process."""
 
     def __init__(self, writer: Connection, call_timeout_s: float) -> None:
         self._writer = writer
@@ -111,7 +110,7 @@ class AgentContext:
         asyncio.set_event_loop(self._loop)
 
     def wait(self, value: Awaitable[T] | T) -> T:
-        """Returns the result of an awaitable, which runs in the event loop of the conversation, or any other value."""
+        """Awaits a value in the conversation's event loop, or returns it unchanged if it isn't awaitable."""
         if not inspect.isawaitable(value):
             return value
         if self._loop.is_closed():  # by the agent
@@ -125,8 +124,7 @@ class AgentContext:
                 self._loop.run_until_complete(asyncio.wait([task]))
 
     def call(self, name: str, function: Callable[[], Awaitable[T] | T]) -> T:
-        """Returns the result of a function, which can be asynchronous. Raises TimeoutError after
-        `rollout.tool_timeout_s`. name: for messages."""
+        """Calls a sync or async function. Raises TimeoutError after `rollout.tool_timeout_s`. name: for messages."""
         try:
             try:
                 self._call_deadline = time.monotonic() + self._call_timeout_s
@@ -141,11 +139,11 @@ class AgentContext:
             self._writer.send(_CallEnd())
 
     def report(self, problem: str) -> None:
-        """Records a problem that does not make the conversation fail."""
+        """Records a nonfatal problem."""
         self._writer.send(problem)
 
     def call_at_end(self, name: str, function: Callable[[], object]) -> None:
-        """Registers a function, which can be asynchronous, that runs after the work. name: for messages."""
+        """Registers a sync or async cleanup function. name: for messages."""
         self._cleanups.append((name, function))
 
     def run(self, work: "Callable[[AgentContext], T]", trace: IO[bytes]) -> NoReturn:
@@ -226,7 +224,7 @@ class _Supervisor(Generic[T]):
             self._interrupt()
             result = SupervisedResult(failure=f"{error}{self._describe_location()}")
         except EOFError:
-            result = SupervisedResult(failure=f"ended its process with exit code {self._kill()}")
+            result = SupervisedResult(failure=f"exited with code {self._kill()}")
         self._kill()
         _end_descendants()
         if sys.platform != "linux":  # orphans were not adopted
@@ -293,7 +291,7 @@ class _Supervisor(Generic[T]):
                 self._sources = [self._reader]
                 raise TimeoutError("was stopped")
             elif remaining_s <= 0:
-                raise TimeoutError(f"did not end within {self._config.timeout_s:g} s")
+                raise TimeoutError(f"did not finish within {self._config.timeout_s:g} s")
 
     def _has_ended(self, options: int) -> bool:
         if self._exit_code is None:

@@ -1,1 +1,1 @@
-"""The files of checkpoints."""
+"""Reads and writes checkpoint files."""

@@ -39,7 +39,7 @@ def format_checkpoint_name(step: int) -> str:
 
 
 def parse_checkpoint_step(path: AnyPath) -> int:
-    """Returns the step in the folder name of a checkpoint, which may have been deleted meanwhile."""
+    """Returns the step in a checkpoint's folder name. The folder doesn't have to exist."""
     return int(path.name.removeprefix("step-"))
 
 
@@ -54,8 +54,8 @@ class CheckpointMeta:
     score: the best checkpoint has the lowest one.
     metric: the score's name, see `Attempt.score_name`.
     version: version of raylm.
-    attempts: those that have taken its steps, in order, also in the run that this one has started from.
-    window_start: where the data of the next step begin, or an earlier window (`WindowStart`).
+    attempts: the attempts that produced it, in order, including any from the run this one started from.
+    window_start: where the next step's data begins, or an earlier window (`WindowStart`).
     """
 
     step: int
@@ -71,8 +71,8 @@ class CheckpointMeta:
 
 
 def list_checkpoint_folders(root: PathT) -> list[PathT]:
-    """Returns the folders of a run's checkpoints, oldest first, also incomplete ones. Links, and copies under other
-    names such as `step-00000020-backup`, belong to the user."""
+    """Returns a run's checkpoint folders, oldest first, including incomplete ones. Skips the user's links and renamed
+    copies, such as `step-00000020-backup`."""
     folders = [path for path in root.glob("step-*") if path.name[5:].isdecimal() and not path.is_symlink()]
     return cast("list[PathT]", sorted(folders, key=parse_checkpoint_step))
 
@@ -89,7 +89,7 @@ def find_newest_checkpoint(root: PathT) -> PathT | None:
 
 def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointMeta | None:
     """Returns the earliest checkpoint with the lowest finite score, or None. Only scores with the same name as the
-    newest one count, because a resumed run may have another metric or other evaluation rows."""
+    newest one count, because a resumed run may have a different metric or validation set."""
     scored = [meta for meta in checkpoints if meta.score is not None and math.isfinite(meta.score)]
     metric = max(scored, key=lambda meta: meta.step).metric if scored else None
     scored = [meta for meta in scored if meta.metric == metric]
@@ -104,7 +104,7 @@ def find_checkpoint(root: PathT, step: int | str) -> PathT:
     else:
         chosen = next((meta for meta in reversed(checkpoints) if step in ("last", meta.step)), None)
     if chosen is None:
-        wanted = {"best": " with a finite checkpoint.metric", "last": ""}.get(str(step), f" of step {step}")
+        wanted = {"best": " with a finite checkpoint.metric", "last": ""}.get(str(step), f" for step {step}")
         steps = ", ".join(str(meta.step) for meta in checkpoints) or "none"
         raise CheckpointError(str(root), f"has no checkpoint{wanted}.", f"Steps with a checkpoint: {steps}.")
     return cast("PathT", root / format_checkpoint_name(chosen.step))
@@ -124,7 +124,7 @@ def read_meta(path: AnyPath) -> CheckpointMeta:
 
 
 def open_state(path: AnyPath, meta: CheckpointMeta, *, rank: int = 0, world_size: int = 1) -> "SavedState":
-    """Returns the tensors of a checkpoint, which are read on access. Each rank verifies the digests of some files.
+    """Opens a checkpoint's tensors for lazy reading. Each rank verifies a share of the file digests.
 
     Raises CheckpointError if a file is damaged.
     """
@@ -148,7 +148,7 @@ class SavedState(Mapping[str, "Tensor"]):
                 self._pieces.setdefault(tensor, []).append((int(start), file, key))
         if self._pieces.keys() != self._shapes.keys():
             name = sorted(self._pieces.keys() ^ self._shapes.keys())[0]
-            raise CheckpointError(str(path), f"lacks the values or the shape of {name}.", "Use another checkpoint.")
+            raise CheckpointError(str(path), f"is missing the values or shape of {name}.", "Use another checkpoint.")
         self._path = path
 
     def __getitem__(self, name: str) -> "Tensor":
@@ -156,8 +156,7 @@ class SavedState(Mapping[str, "Tensor"]):
         return self.read_range(name, 0, math.prod(shape)).view(shape)
 
     def read_range(self, name: str, start: int, count: int) -> "Tensor":
-        """Returns `count` elements of a tensor from `start` on, (count,) in row-major order. Reads only these
-        elements."""
+        """Reads just `count` elements of a tensor, starting at `start`: (count,) in row-major order."""
         import torch
 
         if count == 0:
@@ -172,7 +171,7 @@ class SavedState(Mapping[str, "Tensor"]):
                 position = stop
         if position != end:
             raise CheckpointError(
-                str(self._path), f"lacks elements of {name} from {position} on.", "Use another checkpoint."
+                str(self._path), f"is missing elements of {name}, starting at {position}.", "Use another checkpoint."
             )
         if len(reads) == 1:
             return reads[0]()
@@ -198,8 +197,8 @@ def _check_digests(path: AnyPath, meta: CheckpointMeta, names: list[str]) -> Non
         if retry(compute_sha256, path / name) != meta.files[name]["sha256"]:
             raise CheckpointError(
                 str(path),
-                f"{name} is damaged: its SHA-256 differs.",
-                "Delete the folder, then training.resume=auto uses an older one.",
+                f"{name} is damaged: its SHA-256 doesn't match.",
+                "Delete the folder so that training.resume=auto uses an older checkpoint.",
             )
 
 

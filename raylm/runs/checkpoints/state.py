@@ -17,7 +17,7 @@ from raylm.runs.checkpoints.layout import SavedState
 NamedParameters = Sequence[tuple[str, nn.Parameter]]
 
 EMA = "ema"
-"""Name of the moving average of a parameter in its optimizer state."""
+"""Key of a parameter's moving average in its optimizer state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +37,14 @@ class Piece:
 
 
 def select_rank_pieces(state: Mapping[str, Tensor], *, rank: int, world_size: int) -> dict[str, Piece]:
-    """Selects the tensors that a rank writes if all ranks hold full tensors. Ranks write about the same number of
-    bytes."""
+    """Selects the tensors a rank writes when all ranks hold full tensors, balancing the bytes across ranks."""
     by_size = sorted(state, key=lambda name: (-state[name].nbytes, name))
     owners = assign_owners({name: state[name].nbytes for name in by_size}, world_size)
     return {name: Piece(state[name], 0, tuple(state[name].shape)) for name in by_size if owners[name] == rank}
 
 
 def assign_owners(sizes: Mapping[str, int], world_size: int) -> dict[str, int]:
-    """Returns the rank that owns each tensor: the one with the smallest total size so far.
+    """Returns each tensor's owner, greedily picking the least loaded rank.
 
     sizes: by name. In the order of the model, the parameters of each block are distributed to all ranks, so the work is
     balanced even if LISA trains only a few blocks.
@@ -72,7 +71,7 @@ State = Mapping[str, Tensor]
 """Full tensors by name. A SavedState reads them from a checkpoint on access."""
 
 ReadTensor = Callable[[State, str, nn.Parameter], Tensor]
-"""Function that returns a tensor of a state on the device of a parameter, and sharded like it."""
+"""A function that reads a state tensor with the same device and sharding as a parameter."""
 
 
 def get_shape(state: State, name: str) -> tuple[int, ...]:
@@ -143,13 +142,15 @@ def restore_weights(trainable: NamedParameters, state: State, *, read: ReadTenso
 
 
 def check_weight_shapes(shapes: Mapping[str, torch.Size], state: State) -> None:
-    """Raises CheckpointError if the weights in a state have other names or shapes."""
+    """Raises CheckpointError if the state's weight names or shapes don't match."""
     expected = {f"model/{name}" for name in shapes}
     actual = {name for name in state if name.startswith("model/")}
     if expected != actual:
         name = sorted(expected ^ actual)[0].removeprefix("model/")
-        raise CheckpointError("the checkpoint", f"is of another model: {name} is only in one of them.")
+        raise CheckpointError("the checkpoint", f"is from a different model: only one of the two has {name}.")
     for name, shape in shapes.items():
         actual_shape = get_shape(state, f"model/{name}")
         if actual_shape != tuple(shape):
-            raise CheckpointError("the checkpoint", f"has {name} of shape {actual_shape}, the model {tuple(shape)}.")
+            raise CheckpointError(
+                "the checkpoint", f"has {name} with shape {actual_shape}, but the model needs {tuple(shape)}."
+            )

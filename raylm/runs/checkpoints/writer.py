@@ -89,7 +89,7 @@ class CheckpointWriter:
             retry(_delete_leftovers, root)
 
     def save(self, pieces: "Mapping[str, Piece]", meta: CheckpointMeta, *, last: bool = False) -> None:
-        """Starts to write a checkpoint. Waits for the previous one first.
+        """Waits for the previous write, then starts writing a checkpoint.
 
         last: True if the pieces won't change before they're written, so they need no copy. Raises CheckpointError.
         """
@@ -108,7 +108,7 @@ class CheckpointWriter:
             self.wait()
 
     def check(self) -> None:
-        """Raises the CheckpointError of a write that has failed in the background."""
+        """Raises CheckpointError if a background write failed."""
         if self._error is not None:
             raise self._error
 

@@ -1,4 +1,4 @@
-"""The metrics of runs as arrays, and the charts that show them."""
+"""Loads run metrics as arrays and builds their charts."""
 
 import re
 from collections.abc import Mapping
@@ -14,13 +14,13 @@ from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
 
 _PANELS = {
     "reward": r"(train|eval)/reward",
-    "length of completions (tokens)": r"(train|eval)/completions/mean_length",
+    "completion length (tokens)": r"(train|eval)/completions/mean_length",
     "fraction of completions or prompts": r"train/(completions/clipped_ratio|unscored|frac_reward_zero_std)",
     "accuracy": r"(train|eval)/accuracy",
     "loss": r"(train|eval|eval/[^/]+)/loss",
     "rewards": r"(train|eval)/rewards/(chosen|rejected)",
     "KL divergence": r"(train|eval)/kl",
-    "balancing loss of the routers": r"train/router_aux_loss",
+    "router load-balancing loss": r"train/router_aux_loss",
     "gradient norm (before clipping)": r"train/grad_norm",
     "learning rate": r"train/learning_rate",
     "tokens per second": r"train/tokens_per_second",
@@ -40,7 +40,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """A metric of a run in a chart. color: a number, which is that of the run if there are several runs."""
+    """One run's metric in a chart. color: an index, which identifies the run when several are shown."""
 
     name: str
     run: str
@@ -73,7 +73,7 @@ def read_series(run_dir: Path) -> dict[str, Series]:
 def build_panels(
     runs: Mapping[str, Mapping[str, Series]], *, first: int | None = None, last: int | None = None
 ) -> list[Panel]:
-    """Returns the charts of one or several runs. Scores of tasks and metrics of the user's own get one each.
+    """Returns the charts for one or more runs. Each task score and custom metric gets its own chart.
 
     runs: name of a run -> its metrics.
     first, last: the range of steps to show.

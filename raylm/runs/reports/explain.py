@@ -1,4 +1,4 @@
-"""`raylm explain`: what a run has trained on in a step, when it has trained on a row, and which rows have a high loss.
+"""`raylm explain`: shows the examples in a step, the steps that used a row, and the rows with high loss.
 
 Needs the run directory and the data files, but no Ray and no model.
 """
@@ -45,12 +45,12 @@ if TYPE_CHECKING:
 
 _ROW = re.compile(r": (?:(?:instance|row) (\d+))?(?: ?\(?line (\d+)\)?)?$")
 """The end of the location of a row (data/sources/readers.py)."""
-_CHANGED = ("(the file has changed: this row had other tokens)", False)
+_CHANGED = ("(the file has changed since this row was trained on)", False)
 
 
 @dataclass(frozen=True, slots=True)
 class ExplainedRow:
-    """A row in a step of a run, or one of its rollouts in online training.
+    """A dataset row in a training step, or one of its rollouts in online training.
 
     Example:
         worst = raylm.explain("runs/mine")[0]
@@ -58,9 +58,9 @@ class ExplainedRow:
     """
 
     step: int
-    """The step, from 1."""
+    """The step, starting at 1."""
     row: str
-    """File and line, such as `data.jsonl:57`. The number of the row if the file has no lines, or only one."""
+    """File and line, such as `data.jsonl:57`. Uses the row number if the file has at most one line."""
     loss: float | None
     """Mean loss of its labels in nats, or the loss of the pair. None if it was not trained on."""
     text: str
@@ -70,7 +70,7 @@ class ExplainedRow:
     reward: float | None = None
     """Reward of a rollout. None if it has none."""
     spans: Sequence[Span] = field(default=(), repr=False)
-    """The parts of `text` without the marks, each with whether it is trained."""
+    """The segments of `text` without the markers, each flagged as trained or not."""
 
 
 def explain_run(
@@ -89,19 +89,19 @@ def explain_run(
 def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_remote_code: bool) -> list[ExplainedRow]:
     run_dir = run.store
     if not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run_dir), "contains no run.", "Give a run directory, such as runs/train.")
+        raise RunDirError(str(run_dir), "contains no run.", "Pass a run directory, such as runs/train.")
     check_run_format(run_dir)
     stages = list_stages(run)
     records = read_trained_rows(run)
     if not stages:
-        raise RunDirError(str(run_dir), "has no record of its rows.", "It has taken no step.")
+        raise RunDirError(str(run_dir), "has no record of its rows.", "It hasn't completed a step.")
     config = run.find_copies(stages[-1].attempt.load_config())
     # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run.path) if "train/loss" in line)]
     if not steps:
-        raise RunDirError(str(run_dir), "has taken no step yet.")
+        raise RunDirError(str(run_dir), "hasn't completed a step yet.")
     if step is not None and not min(steps) <= step <= max(steps):
-        raise RunDirError(str(run_dir), f"has no step {step}.", f"It has the steps {min(steps)} to {max(steps)}.")
+        raise RunDirError(str(run_dir), f"has no step {step}.", f"It has steps {min(steps)} to {max(steps)}.")
     if config.objective.is_online:
         assert config.rollout is not None
         folder = RunDir(Path(config.rollout.replay or run.path)).rollouts
@@ -112,7 +112,7 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_r
     if not explained and row is None:
         raise RunDirError(str(run_dir), "has no record of these rows.")
     if not explained:
-        raise DataError(str(row), "was not trained.", f"See rejected.jsonl and data.json in {run_dir}.")
+        raise DataError(str(row), "was not used in training.", f"See rejected.jsonl and data.json in {run_dir}.")
     return explained
 
 
@@ -127,7 +127,7 @@ def _explain_rows(
         files = [index for index, path in enumerate(paths) if _matches_file(name, path)]
         if not files or not number.isdecimal():
             (example,) = format_row_names(run, origins[:1])
-            raise DataError(row, "is not a row of this run.", f"Write FILE:LINE, such as {example}.")
+            raise DataError(row, "is not a row of this run.", f"Use FILE:LINE, such as {example}.")
         chosen = records[np.isin(origins["file"], files) & (get_row_numbers(origins) == int(number))]
     elif step is not None:
         chosen = records[records["step"] == step]

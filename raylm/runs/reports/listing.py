@@ -1,4 +1,4 @@
-"""The table of `raylm runs`: all runs in a folder, and the settings in which they differ."""
+"""`raylm runs`: lists the runs in a folder and the settings that differ between them."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -24,15 +24,15 @@ from raylm.utils.urls import hide_secrets
 
 @dataclass(frozen=True, slots=True)
 class RunSummary:
-    """A run. Metrics are the latest ones."""
+    """Summary of a run, with its latest metrics."""
 
     run: str
-    """Name of the run: the path of its directory in the folder."""
+    """The run's name: its path relative to the listed folder."""
     run_dir: str
     date: str
     """Local time of the first start, such as `2026-12-23 22:47`."""
     state: str
-    """The current phase, or that in which the process has ended."""
+    """The current phase, or the last phase if the process has exited."""
     objective: str
     data: str
     """Name of the first training dataset, and the number of others: `tickets.csv +2`."""
@@ -42,9 +42,9 @@ class RunSummary:
     train_loss: float | None
     eval_loss: float | None
     accuracy: float | None
-    """Accuracy on preference pairs: of the evaluation if there is one, else of the training."""
+    """Preference accuracy on the validation set if there is one, otherwise on the training set."""
     reward: float | None
-    """Mean reward of the rollouts: of the evaluation if there is one, else of the training."""
+    """Mean rollout reward on the validation set if there is one, otherwise on the training set."""
     tokens_per_second: float | None
     result: str
     """The main metric of the objective: `reward 0.27`, `eval accuracy 0.85` or `eval loss 1.168`."""
@@ -88,7 +88,7 @@ def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
     """Returns all runs in a folder and its subfolders, sorted by one of SORT_KEYS in ascending order. Runs without that
     value, or with NaN, come last. Raises RunDirError if there are no runs."""
     if not folder.is_dir():
-        raise RunDirError(str(folder), "there is no such folder.", "Give a folder that contains runs.")
+        raise RunDirError(str(folder), "there is no such folder.", "Pass a folder that contains runs.")
     runs = _find_runs(folder)
     if not runs:
         raise RunDirError(str(folder), "contains no runs.")
@@ -112,18 +112,16 @@ def _find_runs(folder: AnyPath) -> list[AnyPath]:
 
 
 def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
-    """Returns the run directory that has made an exported model or adapter, and the step of its weights. The run may
-    have moved elsewhere within `folder`. Raises ModelError and RunDirError."""
+    """Returns the run directory and step that produced an exported model or adapter, even if the run has moved within
+    `folder`. Raises ModelError and RunDirError."""
     probe = read_probe(model)
     if probe is None or not probe.started:
-        raise ModelError(
-            str(model), "does not say which run has made it.", "Give a folder that `raylm train` has written."
-        )
+        raise ModelError(str(model), "doesn't record which run produced it.", "Pass a folder written by `raylm train`.")
     for run in (model.parent, Path(probe.run), *_find_runs(folder)):
         events = read_events(run)
         if events and events[0]["time"] == probe.started:
             return run, probe.step
-    raise RunDirError(probe.run, f"has made {model}, but is not there anymore.", "Give the folder with the runs.")
+    raise RunDirError(probe.run, f"produced {model}, but no longer exists.", "Pass the folder with your runs.")
 
 
 def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
@@ -207,7 +205,7 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
 
 
 def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
-    """Returns the line of a run in `folder`. Raises RunDirError."""
+    """Returns the summary of a run in `folder`. Raises RunDirError."""
     with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)
@@ -219,7 +217,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         objective = config["objective"]["name"]
         model = config["model"]["path"]
     except (KeyError, TypeError):
-        raise RunDirError(str(run), f"has a {CONFIG_FILE} that this version of raylm has not written.") from None
+        raise RunDirError(str(run), f"has a {CONFIG_FILE} not written by this version of raylm.") from None
     result = ""
     for name in ("reward", "accuracy", "loss"):
         for prefix, key in (("eval ", f"eval/{name}"), ("", f"train/{name}")):

@@ -1,8 +1,7 @@
-"""The model card of an exported model or adapter: README.md with its origin.
+"""Writes the model card (README.md) that says how an exported model or adapter was trained.
 
-The card describes the attempts that the exported checkpoint contains, so it is right for a run that was resumed with
-other settings, on another machine, or from the checkpoint of another run. A card is published, so it has no
-secret and no absolute path.
+The card is built from the attempts stored in the checkpoint, so it stays accurate for runs resumed with different
+settings, on another machine, or from another run. Cards get published, so they contain no secrets or absolute paths.
 """
 
 import json
@@ -33,8 +32,7 @@ _RESULTS = ("train/loss", "train/accuracy", "train/reward")
 
 
 def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
-    """Writes README.md into the folder of an exported model or adapter, unless the user has written one. meta: of the
-    checkpoint with its weights."""
+    """Writes an export's README.md, unless the user has written their own. meta: from the exported checkpoint."""
     if (folder / "README.md").exists():
         return
     from huggingface_hub import ModelCardData
@@ -54,7 +52,7 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
         "Data": list(dict.fromkeys(map(_describe_dataset, datasets))),
         "Results": [f"- `{key}`: {format_value(value)}" for key, value in results.items()],
         "Versions": [f"- {name} {host[name]}" for name in _PACKAGES if name in host],
-        "How to repeat it": ["\n\n".join(_describe_attempts(meta.attempts, meta.step))] if meta.attempts else [],
+        "How to reproduce": ["\n\n".join(_describe_attempts(meta.attempts, meta.step))] if meta.attempts else [],
     }
     name = config.metrics.run_name or run.path.name
     revision = f", revision {model.revision}" if model.revision else ""
@@ -65,9 +63,9 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
 
 
 def _describe_dataset(dataset: DatasetRecord) -> str:
-    rows = "read in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
+    rows = "streamed in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
     version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
-    origin = " (the copy of a Python object)" if find_digest(dataset.path) else ""
+    origin = " (copied from a Python object)" if find_digest(dataset.path) else ""
     return f"- {hide_folders(dataset.path)}{origin}: {rows}, {version}"
 
 
@@ -100,9 +98,9 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
             f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
         ]
         arguments = shlex.join(["training.resume=auto", *overrides])
-        yield f"From the checkpoint of step {attempt.first_step}: the same with `{arguments}`."
+        yield f"Resumed from step {attempt.first_step} with `{arguments}`."
     if not previous and list_object_names(settings):
-        yield "Values that begin with `python:` were Python objects. Pass them to `raylm.train` to repeat the run."
+        yield "Values that begin with `python:` were Python objects. Pass them to `raylm.train` to reproduce the run."
     if previous:
         for change in describe_code_changes(previous.code, attempt.code):
             yield f"Before this, {change}."

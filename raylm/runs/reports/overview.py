@@ -1,4 +1,4 @@
-"""The state of a run and its main numbers: the top of its page, and its line in a list."""
+"""Summarizes a run's state and key numbers for its page header and for run lists."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -18,11 +18,11 @@ LAST_PHASES = ("done", "stopped")
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """Whether a run is in progress, or how it has ended.
+    """Whether a run is in progress, or how it ended.
 
-    name: running, done, stopped, failed, interrupted or unfinished. A job of `raylm ui` has further states.
-    phase: the current phase, or that in which the process has ended.
-    reason: why it has failed or stopped.
+    name: running, done, stopped, failed, interrupted or unfinished. Web UI jobs have additional states.
+    phase: the current phase, or the last phase if the process has exited.
+    reason: why it failed or stopped.
     """
 
     name: str
@@ -32,7 +32,7 @@ class RunState:
 
 @dataclass(frozen=True, slots=True)
 class RunOverview:
-    """The top of the page of a run.
+    """The header of a run's page.
 
     latest: the newest value of each metric.
     num_steps: None before the workers start.
@@ -61,7 +61,7 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
-    """Returns the state of a run. events: those of `read_events`."""
+    """Returns a run's state. events: from `read_events`."""
     phase = events[-1]["phase"] if events else "starting"
     if phase in LAST_PHASES:
         reason = next((event["reason"] for event in reversed(events) if "reason" in event), "")

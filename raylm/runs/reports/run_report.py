@@ -1,4 +1,4 @@
-"""Creates report.html of a run, and the sections that `raylm ui` shows below the charts."""
+"""Renders a run's report.html, and the sections below the charts in the web UI."""
 
 import json
 import math
@@ -46,7 +46,7 @@ class _Sample:
 def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     """Writes report.html into a run directory. The run may have failed or still be running.
 
-    Returns the path of the page. Raises RunDirError if the folder is not a run directory.
+    Returns the report's path. Raises RunDirError if the folder is not a run directory.
     """
     details = render_run_details(run_dir, uri=uri)
     config = _load_settings(run_dir)
@@ -70,7 +70,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
     """
     run = RunDir(run_dir, uri=uri)
     if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():
-        raise RunDirError(str(run.store), "contains no run.", "Give a run directory, such as runs/train.")
+        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/train.")
     check_run_format(run_dir)
     config = _load_settings(run_dir)
     events = read_events(run_dir)

@@ -1,1 +1,1 @@
-"""Clients for experiment trackers. uploader.py has their protocol `Tracker`, and the table `TRACKERS`."""
+"""Experiment tracker clients. uploader.py defines the `Tracker` protocol and the `TRACKERS` table."""

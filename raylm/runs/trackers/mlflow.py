@@ -90,5 +90,5 @@ class MlflowTracker:
             self._client.log_batch(self.run_id, metrics=metrics[start : start + MAX_METRICS])
 
     def close(self, status: str) -> None:
-        """Ends the run with the corresponding status of MLflow."""
+        """Ends the run with the matching MLflow status."""
         self._client.set_terminated(self.run_id, _STATUSES[status])

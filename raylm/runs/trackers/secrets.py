@@ -1,4 +1,4 @@
-"""Removes credentials from messages. Errors of tracker clients can contain URLs with passwords."""
+"""Redacts credentials, because tracker errors can contain URLs with passwords."""
 
 import os
 import re

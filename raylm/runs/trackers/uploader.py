@@ -1,8 +1,8 @@
-"""Sends the metrics of a run to its trackers while it runs.
+"""Streams a run's metrics to its experiment trackers.
 
-On the driver, one thread per tracker reads new lines of metrics.jsonl and sends them. So credentials stay on the
-driver, a slow tracker delays no step, and lines that could not be sent are still in the file. The cost: trackers
-measure the machine of the driver, not those of the workers.
+On the driver, one thread per tracker tails metrics.jsonl. Credentials stay on the driver, a slow tracker never delays a
+step, and unsent lines are still in the file. The tradeoff is that a tracker's system metrics describe the driver's
+machine, not the workers'.
 """
 
 import json
@@ -78,7 +78,7 @@ def check_trackers(config: MetricsConfig) -> None:
             raise ConfigError(
                 "metrics.report_to",
                 "wandb has no API key.",
-                "Set WANDB_API_KEY, call `wandb login`, or set metrics.wandb.mode=offline.",
+                "Set WANDB_API_KEY, run `wandb login`, or set metrics.wandb.mode=offline.",
             )
 
 
@@ -112,14 +112,14 @@ def start_uploaders(config: TrainConfig, run_dir: Path) -> list["Uploader"]:
 
 
 def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
-    """Waits up to CLOSING_S until the trackers have all metrics. Warns of those that lack some."""
+    """Waits up to CLOSING_S for the uploads to finish, and warns about trackers that are missing metrics."""
     deadline = time.monotonic() + CLOSING_S
     for uploader in uploaders:
         uploader.join(max(0.0, deadline - time.monotonic()))
         if uploader.is_alive() or uploader.problem:
             effect = "To send them, continue the run with training.resume=auto"
             logger.warning(
-                "metrics.report_to: %s lacks metrics of %s. %s", uploader.tracker_name, uploader.run_dir, effect
+                "metrics.report_to: %s is missing metrics from %s. %s", uploader.tracker_name, uploader.run_dir, effect
             )
 
 
@@ -168,7 +168,7 @@ class Uploader(threading.Thread):
             except Exception as error:  # whatever a tracker's client raises
                 if not self.problem:
                     self.problem = redact_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
-                    effect = "Training continues; missing metrics are sent once it works again"
+                    effect = "Training continues; missing metrics will be sent when the tracker recovers"
                     logger.warning("metrics.report_to: %s failed: %s. %s", self.tracker_name, self.problem, effect)
                 delay_s = RETRY_S
 

@@ -1,7 +1,7 @@
-"""The interface of callbacks: the base class `Callback`, and the `Run` and `StepResult` that its methods receive.
+"""The callback interface: the `Callback` base class, and the `Run` and `StepResult` passed to its methods.
 
-The training loop (worker/loop.py) only takes steps. Checkpoints, evaluation, logging, LISA and rollouts are callbacks,
-with the same interface as those of users.
+The training loop (worker/loop.py) only takes steps. Checkpointing, evaluation, logging, LISA and rollouts are all
+callbacks, built on the same interface as your own.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Callback:
-    """Base class of callbacks. Override the methods that you need. Each rank has its own object.
+    """Base class for training callbacks. Override the methods you need. Each rank gets its own instance.
 
     `run.strategy.sum_over_ranks` and forward passes with sharded weights are collectives, so all ranks must call them.
     An exception ends the run.
@@ -51,15 +51,15 @@ class Callback:
         """Called when a checkpoint is written: at intervals, after the last step, and when a callback asks for one."""
 
     def close(self, run: "Run") -> None:
-        """Called at the end, also after an error."""
+        """Called at the end, even after an error."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """Measurements of one optimizer step over all ranks."""
+    """Measurements for one optimizer step, across all ranks."""
 
     step: int
-    """Number of the step, from 1."""
+    """Step number, starting at 1."""
     loss: float
     """Mean loss in nats per label, or per preference pair."""
     grad_norm: float
@@ -95,7 +95,7 @@ class Run:
     step: int = 0
     """Number of optimizer steps done."""
     micro_batches: "Sequence[PackedBatch]" = ()
-    """This rank's part of the global batch of the current step."""
+    """This rank's share of the current global batch."""
     metrics: dict[str, float] = field(default_factory=dict)
     """Metrics that were logged after the current step, such as `eval/loss`."""
     stopped: str | None = None
@@ -103,20 +103,20 @@ class Run:
     save_requested: bool = False
     """True if `save` was called on this rank in the current step."""
     requested_stop: str = ""
-    """The reason of the first call of `stop` on this rank."""
+    """The reason passed to the first `stop` call on this rank."""
     is_urgent: bool = False
     """True if the checkpoint after this step must be written before an evaluation. Set on rank 0."""
     heartbeat: Callable[[str], None] = lambda activity: None
-    """Callbacks call it before each long operation with a description, such as `computes micro-batch 3`. If a rank does
-    not call it for `cluster.stuck_timeout_s`, the workers restart."""
+    """Call this before each long operation, with a description such as `is computing micro-batch 3`. The workers
+    restart if a rank goes `cluster.stuck_timeout_s` without calling it."""
     record_losses: "Callable[[int, np.ndarray, Sequence[float]], None]" = lambda step, rows, losses: None
-    """Records the loss of each row of a step, for `raylm explain`. The callback RowLog sets it."""
+    """Records a step's per-example losses for `raylm explain`. Set by the RowLog callback."""
     metrics_file: MetricsWriter | None = None
     """The file to which `log` writes. None except on rank 0."""
     events_file: EventsWriter | None = None
     """The file to which `show` writes. None except on rank 0."""
     phase: str = ""
-    """The phase of the last call of `show`."""
+    """The phase last passed to `show`."""
 
     @property
     def config(self) -> TrainConfig:
@@ -125,13 +125,12 @@ class Run:
 
     @property
     def is_over(self) -> bool:
-        """True if there is no further step."""
+        """True if no steps remain."""
         last_step = self.job.replay.last_step if self.job.replay else self.job.num_steps
         return self.stopped is not None or self.step >= last_step
 
     def log(self, metrics: Mapping[str, float]) -> None:
-        """Adds metrics of this step to metrics.jsonl, the report and the trackers. Names need a `/`, as in
-        `my/accuracy`.
+        """Logs metrics to metrics.jsonl, the report and the trackers. Names need a `/`, as in `my/accuracy`.
 
         Only rank 0 writes them. On other ranks, the call only updates `run.metrics`.
         """
@@ -140,11 +139,11 @@ class Run:
             self.metrics_file.write(self.step, metrics)
 
     def save(self) -> None:
-        """Requests a checkpoint after this step. It is enough if one rank calls this."""
+        """Requests a checkpoint after this step. Only one rank needs to call it."""
         self.save_requested = True
 
     def stop(self, reason: str) -> None:
-        """Ends the run after this step, with a checkpoint and an export. It is enough if one rank calls this.
+        """Ends the run after this step, with a checkpoint and an export. Only one rank needs to call it.
 
         reason: text for `TrainResult.stopped`, which is taken from rank 0.
         """

@@ -24,7 +24,7 @@ _POLL_S = 0.2
 
 
 class Checkpoints(Callback):
-    """Requests checkpoints at intervals, and writes those that any callback requests."""
+    """Schedules periodic checkpoints, and writes one whenever a callback requests it."""
 
     def __init__(self, find_window_start: Callable[[Run], tuple[int, ...]], store_history: Callable[[], None]) -> None:
         self._store_history = store_history
@@ -89,7 +89,7 @@ class Checkpoints(Callback):
         if run.job.replay and not (run.job.replay.saves and run.is_over):
             return
         run.show("saving")
-        run.heartbeat(f"saves step {run.step}")
+        run.heartbeat(f"is saving step {run.step}")
         self._wait(run)
         pieces = run.strategy.collect_pieces()
         if run.scaler and run.strategy.rank == 0:
@@ -121,10 +121,10 @@ class Checkpoints(Callback):
             if not num_writing:
                 return
             if written_bytes > previous_bytes:
-                run.heartbeat(f"saves step {run.step}")
+                run.heartbeat(f"is saving step {run.step}")
             previous_bytes = written_bytes
 
     def close(self, run: Run) -> None:
-        """Waits for an unfinished checkpoint, also if the run has failed."""
+        """Waits for any pending checkpoint, even if the run failed."""
         with contextlib.suppress(CheckpointError):
             self._writer.wait()

@@ -1,4 +1,4 @@
-"""Sample completions for the report: those of the first prompts of `data.eval`, before and after the training."""
+"""Generates the report's sample completions from the first `data.eval` prompts, before and after training."""
 
 import itertools
 import json
@@ -45,7 +45,7 @@ class SampleCompletions(Callback):
             self._write_completions(run)
 
     def _write_completions(self, run: Run) -> None:
-        run.heartbeat("generates sample completions")
+        run.heartbeat("is generating sample completions")
         module = run.strategy.module
         tokenizer = locate_tokenizer(run.config.model).load()
         reader = CompletionReader(tokenizer, find_reasoning_markers(AUTO, tokenizer, run.config.model.path))

@@ -1,4 +1,4 @@
-"""Averages of the weights over steps. Evaluation and export use them in place of the weights.
+"""Averages the weights over steps. Evaluation and export use the averages instead of the raw weights.
 
 They are part of the optimizer state of each parameter, so they are sharded, saved and restored with it.
 """
@@ -24,7 +24,7 @@ class MovingAverage(Callback):
 
     After step n, average = d x average + (1 - d) x weights, where d = min(decay, (1 + n) / (10 + n)). The initial
     average is the weights before the first step. With a constant d, short runs would return nearly these weights. The
-    formula is that of tf.train.ExponentialMovingAverage.
+    formula matches tf.train.ExponentialMovingAverage.
     """
 
     def __init__(self, decay: float) -> None:
@@ -52,7 +52,7 @@ class MovingAverage(Callback):
 
 @contextmanager
 def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
-    """Replaces the weights by their averages within the block, if the run averages weights. All ranks must call it.
+    """Swaps in the averaged weights for the block, if averaging is on. All ranks must call it.
 
     Moving averages are swapped with the weights, which needs no memory. Averages of a schedule-free optimizer are
     computed, and the weights are stored in host memory, because computing them back would round them.
@@ -82,7 +82,7 @@ def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[No
 
 @torch.no_grad()
 def restore_averages(trainable: NamedParameters, state: State, config: TrainConfig) -> None:
-    """Replaces restored weights by the averages in the checkpoint, if the run averages weights."""
+    """Replaces the restored weights with the checkpoint's averages, if averaging is on."""
     for name, parameter in trainable:
         parameter.copy_(read_trained_weight(state, name, config))
 

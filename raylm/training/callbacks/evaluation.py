@@ -1,4 +1,4 @@
-"""Evaluates the loss on `data.eval`."""
+"""Computes the loss on the validation set (`data.eval`)."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator
@@ -28,7 +28,7 @@ class Evaluation(Callback):
         self._is_delayed = False
 
     def start(self, run: Run) -> None:
-        """Evaluates the base model if `eval_on_start` is set. Repeats the last evaluation if only that has failed."""
+        """Evaluates the base model if `eval_on_start` is set. Retries the final evaluation if nothing else failed."""
         config = run.config.training
         self._interval = Interval(
             run,
@@ -76,7 +76,7 @@ def _has_evaluated(run: Run) -> bool:
 
 
 def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = ()) -> dict[str, float]:
-    """Returns the means of the loss and of the objective's metrics over the batches of all ranks.
+    """Returns the loss and the objective's metrics, averaged over all ranks' batches.
 
     All ranks must call it, with the same number of batches. names: names of the datasets, if each should also have its
     own loss. `PackedBatch.eval_set` is the index of its dataset.

@@ -1,14 +1,14 @@
-"""Checks the gradients on the run's own device, before the first step.
+"""Checks the gradients on the run's own device before the first step.
 
-`verify_model_outputs` checks the forward pass of every model. A fast kernel can pass it and still have a wrong backward
-pass, and the loss of such a run usually still falls. So a short row is computed in the way of the run and in the plain
-way (objectives/gradients.py). A run that can share prefixes has two ways, with and without a tree.
+`verify_model_outputs` checks every model's forward pass, but a fast kernel can still have a broken backward pass, and
+the loss usually falls anyway. So a short test sequence goes through both the run's code path and a plain reference path
+(objectives/gradients.py). A run that can share prefixes is tested with and without a tree.
 
-The difference that rounding alone causes depends on the model. It is measured, by computing the plain way again with
-other rounding errors. Rounding could also change the experts of a token, which has a large effect, so all ways use the
-experts of the plain one. That is not possible for every router, and rounding is measured only once. So a difference
-counts only if the same parameter has it in several rows. A run without differences computes only one row.
-If rounding explains even a gross difference in all rows, it could hide a fault, and the check has no result.
+Rounding noise depends on the model, so it's measured by rerunning the reference with different rounding errors.
+Rounding can also route a token to different experts, which has a large effect, so all paths reuse the reference's
+routing. Not every router allows that, and the noise is measured only once, so a difference counts only if it shows up
+in the same parameter for several sequences. If the first sequence matches, no more are tested. If rounding explains
+even a gross difference in every sequence, it could be hiding a bug, and the check is inconclusive.
 """
 
 import logging
@@ -49,7 +49,7 @@ has 0.07, tiny dense models up to 0.07, and tiny models with experts up to 0.6."
 GROSS_DIFFERENCE = 0.3
 """Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
 NUM_PROBE_ROWS = 3
-"""Number of rows in which a difference must occur."""
+"""Number of test sequences that must show a difference."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +59,15 @@ class GradientDifference:
     size: float
     parameter: str
     may_be_rounding: bool = False
-    """True for a gross difference that cannot be told from rounding. Only then does `size` include rounding."""
+    """True for a gross difference that's indistinguishable from rounding. Only then does `size` include rounding."""
 
 
 class GradientCheck(Callback):
-    """Compares the gradients of the run with plain ones. It must start before callbacks that run the model or load a
+    """Compares the run's gradients with the reference. Must start before any callback that runs the model or loads a
     checkpoint."""
 
     def __init__(self, lisa: "Lisa | None" = None) -> None:
-        """lisa: selects the blocks whose gradients are compared. Those of all blocks would not fit into memory."""
+        """lisa: selects the blocks to compare, since gradients for all blocks wouldn't fit in memory."""
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
@@ -86,7 +86,7 @@ class GradientCheck(Callback):
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):
             seconds = time.perf_counter() - started
-            logger.info("the gradients agree with those of eager attention, within rounding (%.1f s)", seconds)
+            logger.info("the gradients match eager attention within rounding (%.1f s)", seconds)
         elif run.strategy.rank == 0:
             logger.warning("%s", next(filter(None, doubts)))
 
@@ -173,16 +173,16 @@ def _list_paths(run: Run) -> list[ComputePath]:
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
-    advice = "If the loss looks wrong, compare some steps with model.attention=eager"
+    advice = "If the loss looks wrong, compare a few steps with model.attention=eager"
     if difference is None:
-        return f"the gradients were not checked: the test row's gradients are not finite in {run.precision}"
+        return f"the gradients were not checked: the test sequence's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
-        reason = f"{_describe(difference)}, but rounding alone also changes it much, so training continues"
+        reason = f"{_describe(difference)}, but rounding alone also has a large effect, so training continues"
         return f"the gradients could not be checked: {reason}. {advice}"
     if difference.size > GROSS_DIFFERENCE:
         raise ModelError(run.config.model.path, f"{_describe(difference)}.", _describe_remedy(run))
     if difference.size > GRADIENT_TOLERANCE[run.precision]:
-        return f"{_describe(difference)}. This can be rounding, so training continues. {advice}"
+        return f"{_describe(difference)}. This may be rounding, so training continues. {advice}"
     return ""
 
 
@@ -222,8 +222,8 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
 
 def _describe(difference: GradientDifference) -> str:
     if math.isinf(difference.size):
-        return f"the gradient of {difference.parameter} is not finite, unlike that of eager attention"
+        return f"the gradient of {difference.parameter} is not finite, but is finite with eager attention"
     return (
-        f"the gradient of {difference.parameter} differs by {difference.size:.0%} from that of eager attention with "
+        f"the gradient of {difference.parameter} differs by {difference.size:.0%} from eager attention with "
         "plain cross-entropy"
     )

@@ -1,12 +1,12 @@
-"""Finds a rank that is stuck, and restarts the workers.
+"""Detects stuck ranks and restarts the workers.
 
-If a rank does not join a collective, all others wait and cannot know which rank is missing. So a thread of each rank
-writes its current operation and progress to a file in the run directory, such as `ranks/00003.json`. If a rank makes no
-progress for `cluster.stuck_timeout_s`, it reads these files, logs which ranks are behind, and ends its process. Ray
-Train then restarts the workers from the newest checkpoint, up to `cluster.max_failures` times.
+When a rank misses a collective, the others hang without knowing which rank is missing. So each rank has a thread that
+writes its current operation and progress to the run directory, such as `ranks/00003.json`. After
+`cluster.stuck_timeout_s` without progress, a rank reads these files, logs which ranks are behind, and exits. Ray Train
+then restarts the workers from the latest checkpoint, up to `cluster.max_failures` times.
 
-The workers of a lost node may still run, because Ray cannot end them. So each group of workers has a number, and the
-thread ends its process when the run directory has a higher one.
+Workers on a lost node may keep running, because Ray can't reach them. Worker groups are therefore numbered, and a
+worker exits once it sees a higher number in the run directory.
 """
 
 import contextlib
@@ -88,7 +88,7 @@ class Heartbeat(Callback):
 
     def end_process(self, run: Run, problem: str) -> None:
         """Ends the process from this thread, because the main thread may wait forever. problem: for the user."""
-        logger.error("%s", problem or "newer workers continue this run, so this process ends")
+        logger.error("%s", problem or "newer workers have taken over this run; exiting")
         with contextlib.suppress(OSError):
             if problem:
                 run.job.run.stuck.write_text(problem)
@@ -121,21 +121,21 @@ def read_statuses(folder: Path, world_size: int) -> list[RankStatus | None]:
 
 
 def describe_stuck_ranks(statuses: list[RankStatus | None], timeout_s: float) -> str:
-    """Describes which ranks are stuck: those whose process no longer runs, otherwise those with the least progress."""
+    """Describes the stuck ranks: any that are unresponsive, or else the ranks furthest behind."""
     now = time.time()
     silent_s = max(10.0, timeout_s / 2)
     known = [status for status in statuses if status is not None]
     silent = [status for status in known if now - status.renewed_s > silent_s]
     minimum = min((status.progress for status in known), default=0)
     behind = silent or [status for status in known if status.progress == minimum]
-    lines = [f"rank {rank} has written no status" for rank, status in enumerate(statuses) if status is None]
+    lines = [f"rank {rank} never reported its status" for rank, status in enumerate(statuses) if status is None]
     for status in behind:
         line = f"rank {status.rank} (process {status.pid} on {status.host}) is stuck: it {status.doing}"
         if status in silent:
-            line += f"; its process has not run for {now - status.renewed_s:.0f} s"
+            line += f"; its process has been unresponsive for {now - status.renewed_s:.0f} s"
         lines.append(line)
     description = f"no progress for {timeout_s:.0f} s; {', '.join(lines)}"
     others = sorted({status.doing for status in known if status not in behind})
     if others:
-        description += f". Each of the others {' or '.join(others)}"
+        description += f". Each remaining rank {' or '.join(others)}"
     return description

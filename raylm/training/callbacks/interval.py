@@ -1,4 +1,4 @@
-"""Intervals between evaluations, and between checkpoints."""
+"""Decides when evaluations and checkpoints are due."""
 
 import math
 from collections.abc import Sequence
@@ -9,8 +9,8 @@ from raylm.training.callbacks.base import Run, StepResult
 
 
 class Interval:
-    """Finds the steps with which an interval ends: every `steps` steps, `per_epoch` times per epoch, or after `minutes`
-    of training. The last two replace `steps`."""
+    """Fires every `steps` steps, `per_epoch` times per epoch, or every `minutes` of training. The last two override
+    `steps`."""
 
     def __init__(self, run: Run, *, steps: int | None, per_epoch: int | None, minutes: float | None) -> None:
         self._steps = steps

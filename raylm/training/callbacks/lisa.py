@@ -47,7 +47,7 @@ class Lisa(Callback):
                 self._blocks[name] = None
 
     def before_step(self, run: Run) -> None:
-        """Selects other blocks if a new interval starts."""
+        """Resamples the active blocks at the start of an interval."""
         interval = run.step // self._config.interval_steps
         if interval != self._interval:
             self._interval = interval
@@ -63,7 +63,7 @@ class Lisa(Callback):
         return tuple(sorted(drawn.tolist()))
 
     def select_parameters(self, interval: int) -> frozenset[str]:
-        """Returns the names of the parameters to train in an interval: its blocks, and all outside of the blocks."""
+        """Returns the parameter names to train in an interval: the active blocks, plus everything outside a block."""
         active = {None, *self.sample_layers(interval)}
         return frozenset(name for name, block in self._blocks.items() if block in active)
 

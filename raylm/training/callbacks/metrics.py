@@ -1,4 +1,4 @@
-"""Logs the loss, speed and memory of steps to metrics.jsonl."""
+"""Logs loss, throughput and memory use to metrics.jsonl."""
 
 import math
 

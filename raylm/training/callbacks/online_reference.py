@@ -1,8 +1,7 @@
-"""Log-probabilities of rollouts under the reference model, for KL terms and online DPO.
+"""Computes reference log-probabilities of rollouts, for KL terms and online DPO.
 
-Each rank keeps a copy of its trainable weights from before the first step in host memory, and swaps them in for a
-forward pass. So the reference model is no second model, and each strategy and method works. With LoRA, the copy is
-small.
+Each rank keeps its initial trainable weights in host memory and swaps them in for a forward pass. This avoids a second
+model and works with every strategy and method. With LoRA, the copy is small.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,7 +27,7 @@ class OnlineReference(Callback):
     """Adds the reference log-probabilities to the micro-batches of each step."""
 
     def start(self, run: Run) -> None:
-        """Copies the weights. A checkpoint is read later."""
+        """Copies the initial weights, before any checkpoint is loaded."""
         self._reference_weights = [weights.to("cpu", copy=True) for weights in run.strategy.get_local_weights()]
 
     def before_step(self, run: Run) -> None:
@@ -48,7 +47,7 @@ class OnlineReference(Callback):
     def _forward(self, run: Run, compute: Compute) -> list[tuple[PackedBatch, Tensor]]:
         """Returns each micro-batch with the result of `compute` under the reference model."""
         with self._use_reference_weights(run.strategy), run.strategy.module.override_objective(compute):
-            return list(forward_all(run, run.micro_batches, "computes reference log-probabilities"))
+            return list(forward_all(run, run.micro_batches, "is computing reference log-probabilities"))
 
     @contextmanager
     def _use_reference_weights(self, strategy: Strategy) -> Iterator[None]:

@@ -1,9 +1,8 @@
-"""Log-probabilities of preference data under the reference model, for DPO, IPO and KTO.
+"""Precomputes reference log-probabilities for DPO, IPO and KTO.
 
-The reference model has the weights from before the first step. So the log-probabilities are computed once, in
-evaluation mode and before a checkpoint is read, and no second model is needed. They are stored by the content of each
-row, in the run directory and in the data cache. Other runs of the same model reuse them, such as the trials of a sweep
-over beta.
+The reference is the model before its first step, so no second model is needed: the values are computed once, in
+evaluation mode, before any checkpoint is loaded. They're stored in the run directory and the data cache, keyed by row
+content, so other runs of the same model can reuse them, such as trials in a sweep over beta.
 """
 
 import logging
@@ -53,7 +52,7 @@ class Reference(Callback):
     def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
         """Computes nothing yet.
 
-        read: returns this rank's part of the rows of the run, except those with the given digests.
+        read: returns this rank's share of the run's rows, skipping the given digests.
         caches: where the log-probabilities are stored.
         """
         self._read = read
@@ -67,7 +66,7 @@ class Reference(Callback):
         run.show("computing reference log-probabilities")
         table = _join([known, *self._compute(run, known["digest"].to_numpy())])
         if computed := table.num_rows - known.num_rows:
-            logger.info("reference log-probabilities of %s computed", format_count(computed, "row"))
+            logger.info("computed reference log-probabilities for %s", format_count(computed, "row"))
         if run.strategy.rank == 0:
             for cache, stored_table in zip(caches, stored, strict=True):
                 _store_new_rows(cache, table, stored_table)
@@ -80,7 +79,7 @@ class Reference(Callback):
         digests = [np.zeros(0, np.uint64)]
         values = [np.zeros((0, 2), np.float32)]
         with run.strategy.module.override_objective(lambda *states: compute_sequence_log_probs(*states)[0]):
-            for batch, log_probs in forward_all(run, self._read(known), "computes reference log-probabilities"):
+            for batch, log_probs in forward_all(run, self._read(known), "is computing reference log-probabilities"):
                 digests.append(batch.digests)
                 values.append(log_probs[: 2 * len(batch.digests)].view(-1, 2).cpu().numpy())
         columns = (np.concatenate(digests), *np.concatenate(values).T)
@@ -99,7 +98,7 @@ def _load(cache: Cache) -> pa.Table:
     try:
         names = cache.list_names()
     except OSError as error:
-        logger.warning("%s: cannot be read, so log-probabilities are computed again: %s", cache.where, last_line(error))
+        logger.warning("%s: cannot be read, so log-probabilities will be recomputed: %s", cache.where, last_line(error))
         names = []
     return _join([decode_table(content) for content in map(cache.read, names) if content])
 

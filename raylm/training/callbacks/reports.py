@@ -1,8 +1,8 @@
-"""Reports metrics and checkpoints to Ray Train, through a function of training/launch/ray_reports.py.
+"""Reports metrics and checkpoints to Ray Train, via training/launch/ray_reports.py.
 
-A report is a barrier of all ranks, and it waits until Ray Train's controller has fetched the previous one. So a run
-reports about twice a minute. With each report, rank 0 announces the step of the next one, and the steps in between need
-no communication. The cost: of several checkpoints between two reports, Ray Train only learns of the newest.
+A report is a barrier across all ranks, and blocks until Ray Train's controller has fetched the previous report, so a
+run reports only about twice a minute. Rank 0 announces the next reporting step each time, so the steps in between need
+no communication. If several checkpoints fall between two reports, Ray Train only sees the latest.
 """
 
 import math
@@ -31,7 +31,7 @@ class Reports(Callback):
         self._saved_step = run.job.run.read_saved_step()
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """Collects the metrics of the step, and reports if it is the announced one."""
+        """Collects the step's metrics, and reports if a report is due."""
         self._metrics |= run.metrics
         if self._next_step <= run.step < run.job.num_steps:
             self.send(run)

@@ -68,7 +68,7 @@ class RolloutEvaluation(Callback):
         if self._start_engines:
             self._engines = self._start_engines()
         run.show("starting the engines")
-        self._dtype = self._wait(run, self._submit(lambda engines: engines.start()), "starts the engines")
+        self._dtype = self._wait(run, self._submit(lambda engines: engines.start()), "is starting the engines")
         folder = None
         if run.strategy.rank == 0:
             trainable = run.strategy.module.named_trainable_parameters()
@@ -179,7 +179,7 @@ class Rollouts(RolloutEvaluation):
             for ahead in range(index, end):
                 if ahead not in self._pending:
                     self._pending[ahead] = self._start_generation(run, ahead)
-            self._generation_batch = self._wait(run, self._pending.pop(index), "generates rollouts")
+            self._generation_batch = self._wait(run, self._pending.pop(index), "is generating rollouts")
             self._generation_index = index
         strategy = run.strategy
         options = get_pass_options(
@@ -203,7 +203,7 @@ class Rollouts(RolloutEvaluation):
             if not self._config.max_staleness and difference > _MAX_LOGP_DIFFERENCE:
                 logger.warning(
                     "step %d: trainer and engine differ by %.2f nats per token on the same weights, so the gradients "
-                    "are inaccurate. Set rollout.engine.dtype to the precision of the training.",
+                    "are inaccurate. Set rollout.engine.dtype to the training precision.",
                     run.step,
                     difference,
                 )
@@ -226,7 +226,7 @@ class Rollouts(RolloutEvaluation):
 
 
 def compute_rollout_metrics(rows: pa.Table, *, has_rewards: bool = True) -> dict[str, float]:
-    """Returns the metrics of the rollouts of a step. Omits those of rewards if no rollout has a reward.
+    """Returns a step's rollout metrics. Reward metrics are omitted if no rollout was scored.
 
     rows: the rows of the step in its generation batch, with ROLLOUT_SCHEMA (rollouts/collector.py).
     """

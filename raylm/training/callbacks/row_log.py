@@ -1,5 +1,4 @@
-"""Records which rows each step has trained on, and their losses, for `raylm explain` (runs/row_log.py reads the
-files)."""
+"""Records each step's rows and their losses for `raylm explain`. runs/row_log.py reads the files."""
 
 import time
 from collections.abc import Sequence

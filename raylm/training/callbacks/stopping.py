@@ -1,4 +1,4 @@
-"""Ends a run before its last step: at a time limit, on request, or if evaluations no longer improve."""
+"""Stops a run early: at a time limit, on request, or when evaluations stop improving."""
 
 import time
 from collections.abc import Callable
@@ -22,7 +22,7 @@ class EarlyStopping(Callback):
     _num_since_best = 0
 
     def start(self, run: Run) -> None:
-        """Reads the earlier evaluations of a resumed run, as far as they measured the same thing."""
+        """Loads a resumed run's earlier evaluations, if they measured the same thing."""
         first_step = max(1, find_first_comparable_step(run.job.attempts))
         for line in read_metrics(run.job.run.path):
             score = run.config.checkpoint.compute_score(line)
@@ -40,7 +40,7 @@ class EarlyStopping(Callback):
         if score is None:
             has_all_metrics = "eval/loss" in run.metrics and run.metrics.get("eval/unscored") != 1  # else no reward
             if config.metric.startswith("eval/") and has_all_metrics and self._best_score == float("inf"):
-                problem = "is not a metric of this evaluation."
+                problem = "was not reported by this evaluation."
                 remedy = f"{suggest_name(config.metric, run.metrics)} Then continue with training.resume=auto."
                 raise ConfigError(f"checkpoint.metric={config.metric}", problem, remedy)
             return
@@ -74,7 +74,7 @@ class StopRequests(Callback):
             _wait_while_paused(run)
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """Checks the time limit, requests to stop, and the preemption of nodes."""
+        """Checks for the time limit, stop requests and node preemption."""
         if run.strategy.rank:
             return
         reason = find_stop_reason(run.job.run.path, run.job.deadline)

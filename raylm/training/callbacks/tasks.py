@@ -1,4 +1,4 @@
-"""Measures the accuracy on tasks during training (section `evaluation`)."""
+"""Measures task accuracy during training (the `evaluation` section)."""
 
 import re
 
@@ -28,13 +28,13 @@ class TaskScores(Evaluation):
         for name, (task, _) in tasks.items():
             if task.choices is None:
                 problem = f"{name} is a generative task, which cannot be evaluated during training."
-                raise ConfigError("evaluation.tasks", problem, "Use `raylm evaluate` after the training.")
+                raise ConfigError("evaluation.tasks", problem, "Use `raylm evaluate` after training.")
         known = [f"eval/{name}/accuracy" for name in tasks]
         if re.fullmatch("eval/.+/accuracy", metric) and metric not in known:
             raise ConfigError("checkpoint.metric", f"{metric} is not measured.", suggest_name(metric, known))
 
     def start(self, run: Run) -> None:
-        """Loads the questions. Each rank scores a part of them if it has all weights, otherwise all of them."""
+        """Loads the questions. Ranks with full weights split them; otherwise, every rank scores all of them."""
         self._tasks = _read_tasks(run.config)
         strategy = run.strategy
         data = run.config.data
@@ -60,7 +60,7 @@ class TaskScores(Evaluation):
         strategy.module.eval()
         accuracies = {}
         for name, (task, questions) in self._tasks.items():
-            run.heartbeat(f"evaluates the task {name}")
+            run.heartbeat(f"is evaluating task {name}")
             lines = [line for line in self._scorer.score_questions(task, questions[assigned]) if "error" not in line]
             counts = torch.tensor([sum(line["correct"] for line in lines), len(lines)], device=strategy.device)
             correct, total = strategy.sum_over_ranks(counts).tolist()

@@ -1,4 +1,4 @@
-"""Loads the teacher of a distillation, and computes the reference log-probabilities of policy gradients with it."""
+"""Loads the teacher for distillation. It also serves as the reference model for policy gradients."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ from raylm.utils.device import autocast
 
 
 class Teacher(Callback):
-    """A second model on each rank, which is not trained. With FSDP, it is sharded like the trained one."""
+    """A frozen second model on each rank. With FSDP, it's sharded like the student."""
 
     def start(self, run: Run) -> None:
         """Loads the teacher, and passes it to a distillation objective."""
@@ -46,7 +46,7 @@ class Teacher(Callback):
         device = run.strategy.device
         batches = []
         for batch in run.micro_batches:
-            run.heartbeat("computes the log-probabilities of the teacher")
+            run.heartbeat("is computing the teacher's log-probabilities")
             with (
                 torch.no_grad(),
                 autocast(run.precision, device),

@@ -39,7 +39,7 @@ def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> Non
 
 
 def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scratch: Path) -> None:
-    """Does the same for a sweep's trials, which also read small datasets on their own nodes.
+    """Like `check_cluster`, but for a sweep's trials, which also read small datasets on their own nodes.
 
     scratch: a new folder in the sweep's `dir`.
     """
@@ -73,7 +73,7 @@ def _check_files(files: Sequence[str], hosts: Mapping[str, str]) -> None:
 
 
 def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
-    """Raises RaylmError if the devices of the workers do not support a setting."""
+    """Raises RaylmError if the workers' devices don't support a setting."""
     from raylm.models.attention.packed import check_attention
     from raylm.utils.device import check_fp16
 
@@ -83,7 +83,7 @@ def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
 
 
 def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
-    """Raises ClusterError if nodes have other versions than this process, or cannot use the object storage of a run."""
+    """Raises ClusterError if a node's versions differ from the driver's, or it can't use the run's object storage."""
     uri = resolve_storage_uri(config)
     sources = (*config.data.train, *config.data.eval)
     urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
@@ -103,7 +103,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
                 expand_path(url, tuple(READERS), "data.train")
         except RaylmError as error:
             missing = join_names([name for name in variables if name not in os.environ]) or "none"
-            return f"{error.where}: {error.problem} Variables that only the driver has: {missing}."
+            return f"{error.where}: {error.problem} Variables set only on the driver: {missing}."
         return ""
 
     driver_versions = list_versions()
@@ -120,7 +120,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
         return
     for node, problem in call_on_nodes(hosts, describe_storage_problem).items():
         if problem:
-            raise ClusterError(hosts[node], problem, "Set the credentials where Ray is started on each node.")
+            raise ClusterError(hosts[node], problem, "Set the credentials on each node before starting Ray.")
 
 
 def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.R_OK) -> dict[str, list[str]]:
@@ -132,7 +132,7 @@ def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.
 
 
 def list_worker_inputs(config: TrainConfig) -> list[str]:
-    """Returns the local files and folders that a training reads on all nodes. Small datasets are read by the driver."""
+    """Returns the local files and folders that every node must be able to read. The driver reads small datasets."""
     sources = []
     for datasets in (config.data.train, config.data.eval):
         paths = [source.path for source in datasets]

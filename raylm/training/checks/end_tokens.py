@@ -1,9 +1,9 @@
-"""Finds end tokens that a model has not learned, so that its completions would not end.
+"""Detects untrained end tokens, which would keep a model's completions from ending.
 
-Base models have the control tokens of chat templates in their vocabulary, but have never seen them. The output
-embeddings of all unseen tokens are almost equal. Only a change of these embeddings can make one of the tokens more
-likely than the others, and LoRA does not change them. raylm warns instead of training them unasked, because vLLM cannot
-serve an adapter that contains token embeddings.
+Base models have chat control tokens in their vocabulary but have never seen them, and all unseen tokens have nearly
+identical output embeddings. The model can't favor one of them unless those embeddings change, and LoRA leaves them
+frozen. raylm warns instead of training them automatically, because vLLM can't serve an adapter that contains token
+embeddings.
 """
 
 import logging
@@ -45,7 +45,7 @@ _MAX_FILES = 32
 def read_declared_end_ids(
     model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
 ) -> set[int]:
-    """Returns the end tokens that the configuration, the generation settings and the tokenizer of a model name."""
+    """Returns the end tokens declared in a model's config, generation settings and tokenizer."""
     location = resolve_model_folder(model.path, model.revision, needs_weights=False)
     folder = fetch_model_files([GENERATION_FILE], location, model.revision)
     entries = (
@@ -65,8 +65,7 @@ def read_declared_end_ids(
 def find_learned_end_ids(
     model: ModelConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase"
 ) -> set[int]:
-    """Returns the tokens with which a model ends its completions before training. tokenizer: with the model's own
-    template.
+    """Returns the tokens a model already uses to end completions. tokenizer: with the model's own template.
 
     The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
     """
@@ -81,7 +80,7 @@ def warn_about_untrained_end_tokens(
     tokenizer: "PreTrainedTokenizerBase",
     files: Sequence[SourceFile],
 ) -> None:
-    """Warns if the output embedding of an end token has near copies, and the run does not train it.
+    """Warns if an end token's output embedding has near duplicates and the run doesn't train it.
 
     Reads only embeddings of tokens that are not text. Downloads no weights: if this machine has none, warns about
     the end tokens that the model does not declare.
@@ -108,14 +107,14 @@ def warn_about_untrained_end_tokens(
         untrained = [token for token in end_ids if token not in declared]
         finding = "has probably not learned"
         evidence = (
-            "its configuration names other end tokens, and its weights are not here to check the output embedding"
+            "its configuration names other end tokens, and there are no local weights to check the output embedding"
         )
     if not untrained:
         return
     frozen = _select_frozen_tokens(config, model_config, untrained)
     if frozen:
         logger.warning(
-            "%s %s %s, with which the template ends completions: %s. This run does not train that embedding, so many "
+            "%s %s %s, which the template uses to end completions: %s. This run does not train that embedding, so many "
             "completions will not end. %s",
             config.model.path,
             finding,

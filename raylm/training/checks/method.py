@@ -85,10 +85,10 @@ def _check_expert_adapters(config: TrainConfig, model: "PeftModel") -> None:
     """Logs whether LoRA trains the experts of a model. Raises RaylmError if its adapters cannot be trained."""
     layers = find_expert_adapters(model)
     if not layers:
-        logger.info("The experts get no adapters. lora.expert_rank=auto also trains them.")
+        logger.info("The experts get no adapters. Set lora.expert_rank=auto to train them too.")
         return
     if get_optimizer_spec(config.optimizer.name).mixes_rows:
-        problem = "would treat the adapters of all experts of a layer as one matrix."
+        problem = "would treat all expert adapters in a layer as one matrix."
         remedy = "Set optimizer.name=adamw, or lora.expert_rank=0."
         raise ConfigError(f"optimizer.name={config.optimizer.name}", problem, remedy)
     rank = layers[0].r[model.active_adapter]

@@ -1,4 +1,4 @@
-"""Checks the models of a run before it starts: the policy, the teacher and reward models, and how they fit together."""
+"""Checks that the policy, teacher and reward models are compatible with the run and with each other."""
 
 import logging
 from collections.abc import Sequence
@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 
 
 def check_models(config: TrainConfig) -> "PretrainedConfig":
-    """Returns the transformers configuration of the policy. Raises RaylmError if the policy or a reward model does not
-    fit the run. Reads neither weights nor tokenizers."""
+    """Returns the policy's Transformers config. Raises RaylmError if the policy or a reward model is incompatible with
+    the run. Doesn't read weights or tokenizers."""
     model_config = check_model_use(make_policy_use(config))
     if config.training.sequence_parallel_size > 1:
         check_heads(build_meta_model(config.model, model_config), config.training.sequence_parallel_size)
@@ -50,7 +50,7 @@ def check_tokenizers(
 ) -> None:
     """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
 
-    model_config, tokenizer: those of the policy. The tokenizer has the model's own chat template.
+    model_config, tokenizer: the policy's. The tokenizer has the model's own chat template.
     files: the files of `data.train`.
     """
     if config.objective.teacher:
@@ -61,7 +61,7 @@ def check_tokenizers(
 def check_embedding(
     config: TrainConfig, tokenizer: "PreTrainedTokenizerBase", model_config: "PretrainedConfig", name: str
 ) -> None:
-    """Raises ModelError if the data can contain a token that the embedding of the model `name` does not have.
+    """Raises ModelError if the data can contain a token that's missing from model `name`'s embedding.
 
     Control tokens count only if the data can contain them: Gemma 3 1B has one for images, which it never uses.
     """
@@ -72,10 +72,8 @@ def check_embedding(
         unused = control - {tokenizer.bos_token, tokenizer.eos_token}
     for token_id, token in sorted((token_id, token) for token, token_id in tokenizer.get_vocab().items()):
         if token_id >= vocab_size and (token not in unused or token in str(tokenizer.chat_template)):
-            problem = (
-                f"its tokenizer has the token {token!r} with id {token_id}, but its embedding only {vocab_size} rows."
-            )
-            remedy = "Use the tokenizer of the original model, and add tokens with `raylm vocab extend`."
+            problem = f"its tokenizer has the token {token!r} with id {token_id}, but its embedding has only {vocab_size} rows."
+            remedy = "Use the original model's tokenizer, and add tokens with `raylm vocab extend`."
             raise ModelError(name, problem, remedy)
 
 
@@ -91,7 +89,7 @@ def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokeni
     if find_default_system(teacher_template) not in (None, config.data.system or find_default_system(template)):
         logger.warning("objective.teacher: %s runs without its own system prompt. Set data.system to use it.", path)
     if remove_default_system(teacher_template) != remove_default_system(template):
-        logger.warning("objective.teacher: %s has another chat template than the model, whose template is used", path)
+        logger.warning("objective.teacher: %s has a different chat template; using the student's template", path)
     teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
     model_ends = template_ends
@@ -119,10 +117,10 @@ def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary:
         token = min(different, key=vocabulary.__getitem__)
         raise ModelError(
             path,
-            f"has another vocabulary than the model, whose token {vocabulary[token]} is {token!r}, so their "
+            f"has a different vocabulary from the model, whose token {vocabulary[token]} is {token!r}, so their "
             "probabilities cannot be compared.",
             f"Train on its completions instead: `raylm generate {path} data=PROMPTS output=completions.jsonl`, then "
-            "`raylm train` with data.train=completions.jsonl and without the section objective.",
+            "`raylm train` with data.train=completions.jsonl and without the objective section.",
         )
     additional = sorted(teacher_vocabulary.keys() - vocabulary.keys(), key=teacher_vocabulary.__getitem__)
     if additional:

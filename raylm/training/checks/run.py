@@ -12,7 +12,7 @@ from raylm.utils.cluster import check_address
 
 
 def check_run(config: TrainConfig) -> ResolvedRun:
-    """Resolves a configuration, and makes all checks that need neither Ray nor weights. Raises RaylmError."""
+    """Resolves a configuration, and runs all checks that need neither Ray nor weights. Raises RaylmError."""
     check_destination(config)
     return check_before_start(resolve(config))
 
@@ -25,16 +25,16 @@ def check_destination(config: TrainConfig) -> None:
 
 
 def check_planned_run(config: TrainConfig) -> ResolvedRun:
-    """Makes the checks of `check_run` for `raylm plan`: without a cluster, with any results in the run directory, and
-    also for a model folder without weights."""
+    """Like `check_run`, but for `raylm plan`: needs no cluster, and accepts existing results in the run directory and
+    model folders without weights."""
     check_trackers(config.metrics)
     check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
     return check_before_start(resolve(config, needs_weights=False))
 
 
 def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
-    """Makes the checks of `check_run` that need the configuration and the tokenizer of the model. Returns the run with
-    the result of importing its environment."""
+    """Runs the `check_run` checks that need the model's config and tokenizer. Returns the run, updated with the result
+    of importing its environment."""
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.tokenization.source import build_row_tokenizer
@@ -63,8 +63,8 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
         from raylm.rollouts.agents.server import resolve_template_and_parser
 
         if resolve_template_and_parser(tokenizer, config.data)[1] is None:
-            problem = "has tools, but the chat template does not show them, or writes calls in an unknown format."
-            raise ConfigError("rollout.environment", problem, "Set data.template to another one, such as qwen3.")
+            problem = "has tools, but the chat template omits them or writes calls in an unknown format."
+            raise ConfigError("rollout.environment", problem, "Set a different data.template, such as qwen3.")
     build_row_tokenizer(resolved.train_files, config.data, source, tokenizer)
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
     check_tokenizers(config, model_config, tokenizer, resolved.train_files)

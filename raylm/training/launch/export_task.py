@@ -118,7 +118,7 @@ def _export_on_cluster(
                 remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
             EventsWriter(run.path).write_message(
-                warning=f"The export was lost and starts again: {describe_loss(error)}"
+                warning=f"The export was lost and is restarting: {describe_loss(error)}"
             )
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, config, phase=EXPORTING, where="the export") from None

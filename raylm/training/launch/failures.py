@@ -1,4 +1,4 @@
-"""Errors of training workers: explains them, and decides whether a restart of the workers can help.
+"""Explains worker errors, and decides whether restarting the workers can help.
 
 Ray Train ends all workers as soon as one of them raises an error, and restarts them up to `cluster.max_failures` times.
 A restart helps after a lost process, device or connection. Any other error would occur again, so it ends the run.
@@ -58,14 +58,14 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
 
 
 def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where: str) -> Exception:
-    """Does the same as `explain_error` if the phase is known."""
+    """Like `explain_error`, for a known phase."""
     if isinstance(error, RaylmError):
         return error
     memory_error = explain_memory(error, config, phase=phase, where=where)
     if memory_error is not None:
         return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):
-        return RunDirError(where, f"{error}.", "Free space, then continue with training.resume=auto.")
+        return RunDirError(where, f"{error}.", "Free up disk space, then continue with training.resume=auto.")
     missing = re.search(r"No module named '.+?'", str(error))  # Ray wraps this error if raylm itself is missing
     if missing or isinstance(error, ImportError):
         return ClusterError(where, f"{missing[0] if missing else error}.", "Install the same packages on all nodes.")
@@ -74,7 +74,7 @@ def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where
 
 @contextmanager
 def record_failure(run: RunDir) -> Iterator[None]:
-    """Writes an error that ends the block into the run directory, for `raylm runs`, the report and the web UI."""
+    """Records any error raised in the block in the run directory, for `raylm runs`, the report and the web UI."""
     try:
         yield
     except Exception as error:
@@ -100,8 +100,7 @@ def describe_loss(error: Exception) -> str:
 
 
 def find_lasting_error(errors: Iterable[Exception]) -> Exception | None:
-    """Returns the error that ends the run, or None if a restart can help. errors: those that workers raised at the same
-    time."""
+    """Returns the fatal error among concurrent worker errors, or None if a restart can help."""
     lasting = [error for error in errors if not _is_temporary(error)]
     return min(lasting, key=lambda error: not isinstance(error, RaylmError), default=None)
 

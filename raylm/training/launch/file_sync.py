@@ -1,4 +1,4 @@
-"""Runs without a shared folder (`run.storage_path=s3://…`): sends files between the nodes of a run through Ray.
+"""Syncs files between nodes through Ray, for runs without a shared folder (`run.storage_path=s3://…`).
 
 Each node has its own working copy of the run, at the same path. One worker per node sends its small files (metrics,
 events, heartbeats) to the driver every second, and fetches the user's requests to stop. The driver shows them as usual,
@@ -42,7 +42,7 @@ class FileState(NamedTuple):
 
 
 class Receiver:
-    """An actor that writes files of other nodes into the run directory of its own node."""
+    """An actor that writes files from other nodes into its local run directory."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

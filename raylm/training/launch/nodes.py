@@ -1,4 +1,4 @@
-"""Nodes of the Ray cluster: where the workers fit, and how they reach each other."""
+"""Finds room for the workers on the Ray cluster, and checks that they can reach each other."""
 
 import logging
 import math
@@ -53,14 +53,13 @@ def find_resources(config: TrainConfig) -> Resources:
         resources = replace(resources, cpus_per_worker=1)
     gpus = resources.gpus_per_worker if resources.use_gpu else 0
     if gpus and config.rollout:
-        owner = "GPUs of their own" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
+        owner = "dedicated GPUs" if gpus == 1 else f"{resources.engine_gpu_share:g} of a worker's GPU each"
         logger.info("%s get %s", format_count(config.rollout.num_engines, "engine"), owner)
     return resources
 
 
 def plan_resources(config: TrainConfig, nodes: Sequence[Node]) -> Resources:
-    """Returns the resources of the workers on the nodes that they select. One CPU of the cluster stays free for the
-    data.
+    """Plans the workers' resources on the selected nodes, leaving one cluster CPU free for data loading.
 
     Raises ClusterError if there is no space for the minimum number of workers, or for engines and reward sources. On a
     cluster that can grow, this is a warning, because the run waits for nodes.
@@ -90,7 +89,7 @@ def resolve_use_gpu(cluster: ClusterConfig, nodes: Sequence[Node]) -> bool:
 
 
 def list_rollout_demands(config: TrainConfig, resources: Resources) -> list[Demand]:
-    """Returns the demand of the engines, and then that of each reward source. Empty without the section `rollout`."""
+    """Returns the resource demands of the engines, then each reward source. Empty without a `rollout` section."""
     if config.rollout is None:
         return []
     rollout = config.rollout.inherit_nodes(config.cluster)
@@ -138,7 +137,7 @@ def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: S
     return ClusterError(
         "cluster.num_workers",
         f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
-        f"one CPU for the data need {needed} CPUs, the cluster has {total:g}.",
+        f"one CPU for data loading need {needed} CPUs, but the cluster has {total:g}.",
         "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster.",
     )
 
@@ -185,7 +184,7 @@ def _divide_gpus(config: TrainConfig, resources: Resources, nodes: Sequence[Node
     raise ClusterError(
         "cluster.num_workers",
         f"{join_names(needed)} do not fit on {format_count(gpus, 'GPU')}.",
-        "Use fewer workers, or engines with one GPU each, which can share that of a worker.",
+        "Use fewer workers, or single-GPU engines, which can share a worker's GPU.",
     )
 
 
@@ -223,7 +222,7 @@ def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None])
         if time.monotonic() > deadline:
             raise ClusterError(
                 str(run.path),
-                f"the workers have finished, but {missing} is not here.",
+                f"the workers have finished, but {missing} is not visible on this machine.",
                 "Set run.dir or run.storage_path to a folder that all nodes share.",
             )
         time.sleep(0.5)

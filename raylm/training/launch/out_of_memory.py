@@ -1,4 +1,4 @@
-"""Explains errors about GPU or host memory: what was needed, what was free, and which settings need less."""
+"""Explains GPU and host out-of-memory (OOM) errors: what was needed, what was free, and which settings help."""
 
 import re
 
@@ -32,7 +32,7 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
     else:
         settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU")
         remedy = _describe_settings(settings) if settings else f"Use more {kind} memory."
-        remedy += " `raylm plan` estimates the memory of a configuration."
+        remedy += " `raylm plan` estimates how much memory a run needs."
     return TrainingError(where, f"out of {kind} memory while {phase}: {amounts}.", remedy)
 
 
@@ -45,11 +45,11 @@ def _describe_settings(settings: list[str]) -> str:
         parts.append(f"{', '.join(for_same_run)} (continue with training.resume=auto)")
     if for_new_run:
         parts.append(f"in a new run, {', '.join(for_new_run)}")
-    return f"Settings that need less: {'; '.join(parts)}."
+    return f"Settings that save memory: {'; '.join(parts)}."
 
 
 def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
-    """Returns settings that would reduce the memory of a phase before the export."""
+    """Returns settings that would reduce memory use in a phase before the export."""
     training = config.training
     fsdp = config.fsdp
     zero = config.deepspeed

@@ -2,7 +2,7 @@
 
 Ray Train accepts only checkpoints in its own folder, and refuses to restore its state if one of them is missing. But
 raylm deletes old checkpoints, and a copy would double the time and the space. So Ray Train gets a pointer: a folder
-whose metadata have the location of the checkpoint. Pointers are never deleted, and Ray Train deletes nothing without
+whose metadata holds the checkpoint's location. Pointers are never deleted, and Ray Train deletes nothing without
 `num_to_keep`.
 """
 
@@ -12,8 +12,8 @@ from raylm.utils.remote_path import AnyPath
 
 
 def report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:
-    """Reports from a worker. The location of a checkpoint is `checkpoint` in its metadata and in the metrics, because
-    without a shared folder the pointer exists only on the node of rank 0."""
+    """Reports from a worker. The checkpoint's location goes under `checkpoint` in both the metadata and the metrics,
+    because without a shared folder, the pointer exists only on rank 0's node."""
     from ray import train
 
     if checkpoint is None:

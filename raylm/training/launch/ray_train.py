@@ -163,7 +163,7 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     """Returns rank 0's result, once this machine sees the files that the workers wrote. Raises RaylmError."""
     result: WorkerResult | None = fitted.return_value
     if result is None:
-        problem = "Ray Train ended the workers before they finished."
+        problem = "Ray Train stopped the workers before they finished."
         raise TrainingError(str(job.run.store), problem, "Continue with training.resume=auto.")
     wait_for_results(job.run, partial(retry, _find_missing_result, job, result))
     return result
@@ -174,7 +174,7 @@ def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
     saves = job.replay is None or job.replay.saves
     if saves and (newest is None or read_meta(newest).step < result.steps):
-        return f"the checkpoint of step {result.steps}"
+        return f"the checkpoint for step {result.steps}"
     first_step = job.attempts[-1].first_step if job.attempts else 0
     has_new_steps = result.steps > first_step
     if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
@@ -193,7 +193,7 @@ def _stop_on_lasting_errors(job: WorkerJob) -> "UserCallback":
             error = find_lasting_error(errors)
             if error is not None:
                 raise error
-            warning = f"The workers were lost and start again: {describe_loss(errors[0])}"
+            warning = f"The workers were lost and are restarting: {describe_loss(errors[0])}"
             EventsWriter(job.run.path).write("restarting the workers", warning=warning)
 
     return StopOnLastingErrors()
@@ -231,7 +231,7 @@ class _StartTimeout:
                 "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
             )
         if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
-            problem = f"the run was asked to stop while it waited for {self._needed}."
+            problem = f"the run was asked to stop while waiting for {self._needed}."
             raise ClusterError("cluster.num_workers", problem, "Continue with training.resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
@@ -264,8 +264,7 @@ def _check_worker_gpu() -> None:
 
 
 def free_placement_group(run: RunDir) -> None:
-    """Removes the placement group of a run on a local Ray whose process was lost. Does nothing if it is already
-    removed."""
+    """Removes the placement group, if any, that a run's lost process left behind on a local Ray instance."""
     if run.placement_group.is_file():
         remove_placement_group_by_id(run.placement_group.read_text())
         run.placement_group.unlink()

@@ -1,6 +1,6 @@
-"""`raylm plan`: steps, time and memory of a run before it starts.
+"""`raylm plan`: estimates a run's steps, time and memory before it starts.
 
-It needs neither Ray nor the weights, and makes every check that a run makes on its settings, model and files.
+It needs neither Ray nor the weights, and checks the settings, model and files just as a real run would.
 """
 
 from functools import partial
@@ -43,14 +43,14 @@ def plan_training(
     machine has none.
 
     tokens_per_second: measured throughput of all ranks. Without it, the duration is a range.
-    memory_gib: memory per rank. Default: that of the GPU, or an equal part of this machine's memory.
+    memory_gib: memory per rank. Default: the GPU's VRAM, or an equal share of this machine's memory.
     Raises RaylmError for every problem that would stop the run before it starts.
     """
     _check_options(tokens_per_second, memory_gib)
     if config.objective.is_online:
         raise ConfigError(
             "objective.name",
-            f"{config.objective.name} cannot be planned, because the length of completions is unknown.",
+            f"{config.objective.name} cannot be planned, because completion lengths aren't known in advance.",
             "Measure a few steps instead: raylm train FILE training.max_steps=3.",
         )
     device = _choose_device(config, memory_gib)
@@ -179,4 +179,4 @@ def _find_memory_limit(device: torch.device, workers: int, memory_gib: float | N
         source = "given"
     if device.type == "cuda":
         return total, source
-    return total - PROCESS_BYTES, f"{source}, less {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"
+    return total - PROCESS_BYTES, f"{source}, minus {PROCESS_BYTES / 2**30:.2f} for Python and its libraries"

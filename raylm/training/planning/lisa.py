@@ -1,4 +1,4 @@
-"""LISA in a plan: the blocks that are trained, and the memory of the parked ones (training/strategies/parking.py)."""
+"""Plans memory for LISA's active and parked blocks (training/strategies/parking.py)."""
 
 import itertools
 
@@ -13,10 +13,10 @@ from raylm.utils.dtypes import DTYPES
 
 
 def freeze_inactive_blocks(module: LossModule, num_active: int) -> None:
-    """Freezes the decoder blocks of a module as in the interval that needs the most memory.
+    """Freezes decoder blocks to match the interval with the highest memory use.
 
-    That interval trains the largest blocks. Among equal ones, it trains the last: their backward pass comes while all
-    activations still exist.
+    That interval trains the largest blocks. Ties go to the last blocks, whose backward pass runs while all activations
+    are still in memory.
     """
     blocks = sorted(get_decoder_blocks(module.model), key=_count_trained_elements)
     for block in blocks[:-num_active]:
@@ -24,7 +24,7 @@ def freeze_inactive_blocks(module: LossModule, num_active: int) -> None:
 
 
 def convert_parked_matrices(module: LossModule, config: TrainConfig, precision: str) -> None:
-    """Gives the matrices of LISA's frozen blocks the data type that they have with the strategy of `config`."""
+    """Casts LISA's frozen matrices to the dtype they have under the configured strategy."""
     if config.training.method != "lisa":
         return
     dtype = DTYPES[precision] if config.parks_blocks(precision) else torch.float32

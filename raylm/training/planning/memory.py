@@ -1,9 +1,8 @@
-"""Estimates the memory of one rank, for each strategy.
+"""Estimates per-rank memory for each strategy.
 
-The sizes of weights, gradients and optimizer state are computed from the shapes of the parameters, those of activations
-and the loss by trace.py. The peak is the maximum size of all live tensors during a step or while the model loads. It
-does not include Python and its libraries, or fragmentation of the allocator. benchmarks/plan_memory.py compares the
-estimates with real runs.
+Weights, gradients and optimizer state are sized from the parameter shapes; activations and the loss come from trace.py.
+The peak is the largest total of live tensors during a step or model loading. It excludes Python, its libraries and
+allocator fragmentation. benchmarks/plan_memory.py compares the estimates with real runs.
 """
 
 import math
@@ -32,7 +31,7 @@ from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
 FP32 = 4
 NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
-"""Bytes of a 4-bit element with its part of the scales, which are quantized too (arXiv:2305.14314)."""
+"""Bytes per 4-bit element, including its share of the double-quantized scales (arXiv:2305.14314)."""
 QUANTIZING_ON_CPU = 3.4
 """Memory that bitsandbytes needs to quantize a matrix on CPUs, as a multiple of its size in fp32. On GPUs it is 1."""
 STRATEGY_VARIANTS: tuple[tuple[str, dict[str, Any]], ...] = (
@@ -98,7 +97,7 @@ class _Buffers:
 
 
 def format_strategy(config: TrainConfig) -> str:
-    """Returns the strategy and its settings in the form of the command line, without defaults."""
+    """Formats the strategy and its non-default settings as on the command line."""
     settings: dict[str, Any] = {}
     if config.strategy == "fsdp":
         settings = config.fsdp.model_dump(exclude_defaults=True)

@@ -1,4 +1,4 @@
-"""Size of the optimizer state of a parameter, computed with fake tensors, which have shapes but no memory."""
+"""Estimates optimizer state size using fake tensors, which have shapes but no memory."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -73,8 +73,8 @@ class _FakeScalarMode(TorchFunctionMode):
 def estimate_sharded_optimizer_bytes(
     named_parameters: Sequence[tuple[str, nn.Parameter]], config: TrainConfig, ranks: int
 ) -> tuple[int, int]:
-    """Returns the size of the largest state of a rank's ShardedOptimizer, and the memory of an update's communication:
-    the ranges that are sent and received, and the full tensors, for weights and gradients."""
+    """Returns the largest per-rank ShardedOptimizer state, and an update's communication memory: the sent and received
+    ranges plus the full tensors, for both weights and gradients."""
     owners = assign_owners({name: parameter.numel() for name, parameter in named_parameters}, ranks)
     states = []
     exchanges = []

@@ -16,7 +16,7 @@ _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communica
 
 @dataclass(frozen=True, slots=True)
 class Plan(ReadableResult):
-    """Size, time and memory of a run.
+    """A training run's estimated size, duration and memory use.
 
     data_source: how the number of rows was determined (data/estimate.py).
     rejected: unusable rows by reason, among the rows that were read.
@@ -30,8 +30,8 @@ class Plan(ReadableResult):
     checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).
     duration: the time that the training steps take, from `min_s` to `max_s`.
-    limit_bytes: memory for the tensors of a rank.
-    memory: memory of a rank for each strategy.
+    limit_bytes: memory available for tensors on each rank.
+    memory: per-rank memory for each strategy.
     node_bytes: maximum host memory that the workers or the export need on a node like this machine.
     node_limit_bytes: host memory of this machine; 0 if `memory_gib` is set.
 
@@ -80,7 +80,7 @@ class Plan(ReadableResult):
 
     @property
     def fits(self) -> bool:
-        """Whether the configured strategy fits into the memory of a rank and of a node."""
+        """Whether the configured strategy fits in both per-rank and per-node memory."""
         return self.chosen.fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
 
     def __str__(self) -> str:
@@ -94,7 +94,7 @@ def format_plan(plan: Plan) -> list[str]:
     step_size = f"about {examples} (batch size {plan.packed_sequences_per_step})"
     percent = 100 * plan.trainable_parameters / plan.parameters
     qualifier, source = {
-        "cache": ("", "from the cache of tokenized rows"),
+        "cache": ("", "from the tokenization cache"),
         "tokenized": ("", "counted"),
         "window": ("about ", "estimated from the first window"),
         "sample": ("about ", "estimated from the first rows of each file"),
@@ -105,12 +105,12 @@ def format_plan(plan: Plan) -> list[str]:
     lines = [
         f"model           {plan.model}",
         f"method          {plan.method}",
-        f"trains          {plan.trainable_parameters:,} of {plan.parameters:,} parameters ({percent:.2f} %)",
+        f"trains          {plan.trainable_parameters:,} of {plan.parameters:,} parameters ({percent:.2f}%)",
         f"run             {plan.strategy}, workers: {plan.workers}, {plan.device}, {plan.precision}",
-        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f} % of tokens carry loss ({source})",
+        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f}% of tokens carry loss ({source})",
     ]
     if rejected:
-        lines.append(f"rejected rows   {rejected}, among the rows that were read")
+        lines.append(f"rejected rows   {rejected}, among the rows read")
     if plan.auto_settings:
         caveat = " (for this estimate; the run may choose differently)" if qualifier else ""
         lines.append(f"auto            {plan.auto_settings}{caveat}")
@@ -119,16 +119,16 @@ def format_plan(plan: Plan) -> list[str]:
     if plan.node_limit_bytes:
         node += f", {format_gib(plan.node_limit_bytes)} available"
     lines += [
-        f"steps           {qualifier}{plan.steps:,}, per epoch {qualifier}{epochs}; a step has {step_size}",
+        f"steps           {qualifier}{plan.steps:,} ({qualifier}{epochs} per epoch), each with {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
         f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         *_format_time(plan.duration),
         f"checkpointing   {str(plan.gradient_checkpointing).lower()}",
         "",
-        f"memory of one rank in GiB; {format_gib(plan.limit_bytes)} available ({plan.limit_source})",
+        f"memory per rank in GiB; {format_gib(plan.limit_bytes)} available ({plan.limit_source})",
         *_format_totals(plan.memory),
-        f"parts of {plan.chosen.name}:",
+        f"breakdown for {plan.chosen.name}:",
         *_format_parts(plan.chosen),
         node,
     ]

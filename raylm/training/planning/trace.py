@@ -1,8 +1,8 @@
-"""Memory of the tensors of a micro-batch, determined without computing.
+"""Measures a micro-batch's tensor memory without doing the computation.
 
 The module runs forward and backward on meta tensors, which have shapes but no memory, and each storage is counted from
-its allocation to its last use. So no formula for activations is needed, and any architecture, method and gradient
-checkpointing is supported. Memory that kernels allocate internally is not counted.
+allocation to last use. This needs no activation formula, so it works for any architecture, method and gradient
+checkpointing mode. Memory that kernels allocate internally isn't counted.
 """
 
 import weakref

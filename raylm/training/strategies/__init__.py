@@ -1,4 +1,4 @@
-"""Strategies distribute a training step to ranks: a single process, DDP, FSDP2 or DeepSpeed ZeRO.
+"""Strategies distribute a training step across ranks: single process, DDP, FSDP2 or DeepSpeed ZeRO.
 
-base.py has the interface, and build.py builds the strategy of a configuration.
+base.py defines the interface, and build.py builds the configured strategy.
 """

@@ -1,4 +1,4 @@
-"""The base class of strategies, which distribute a training step to ranks."""
+"""The base class for strategies, which distribute a training step across ranks."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -23,15 +23,15 @@ BuildOptimizer = Callable[[Sequence[tuple[str, nn.Parameter]]], torch.optim.Opti
 """Function that creates an optimizer for named parameters. It is called after the strategy has sharded them."""
 
 GradientVisitor = Callable[[str, Tensor, int], None]
-"""Function of the name of a parameter, its gradient or some rows of it, and the index of their first element."""
+"""Called with a parameter's name, its gradient (or some of its rows), and the first element's index."""
 
 T = TypeVar("T")
 
 
 class Strategy:
-    """Distributes a training step to ranks. The gradients of a step are those of the loss summed over all ranks.
+    """Distributes a training step across ranks. Gradients are taken of the loss summed over all ranks.
 
-    The methods of this class are for a single process with the full model. Subclasses override them.
+    The default methods assume a single process with the full model. Subclasses override them.
     """
 
     has_full_weights = True
@@ -70,7 +70,7 @@ class Strategy:
         return loss
 
     def backward(self, loss: Tensor) -> None:
-        """Adds the gradients of a loss to the gradients of the step."""
+        """Accumulates a loss's gradients into the current step."""
         loss.backward()
 
     def call(self, function: Callable[[], None]) -> None:
@@ -80,11 +80,10 @@ class Strategy:
     def inspect_gradients(
         self, batch: PackedBatch, forward_context: AbstractContextManager[None], visit: GradientVisitor
     ) -> None:
-        """Computes the gradients of a batch, passes them to `visit`, and deletes them. No step is affected.
+        """Computes a batch's gradients, passes them to `visit`, and discards them without affecting training.
 
-        What all ranks pass adds up to the gradients of all their batches. All ranks must call this method, before
-        `load_state` and the first step. This one runs the module without DDP or DeepSpeed, and keeps one gradient at a
-        time.
+        Summed over ranks, the visited values equal the gradients of all ranks' batches. All ranks must call it, before
+        `load_state` and the first step. The default bypasses DDP and DeepSpeed, and holds one gradient at a time.
         """
 
         def consume(name: str, parameter: Tensor) -> None:

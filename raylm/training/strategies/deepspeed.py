@@ -1,4 +1,4 @@
-"""ZeRO with DeepSpeed: each rank has a shard of the optimizer state (stage 1), the gradients (2) and the weights (3).
+"""DeepSpeed ZeRO: shards the optimizer state (stage 1), gradients (stage 2) and weights (stage 3) across ranks.
 
 DeepSpeed shards and gathers weights and reduces gradients, but raylm updates the weights (sharded_optimizer.py).
 DeepSpeed's optimizers have one step count for many parameters. LISA and the checkpoints need separate optimizer state
@@ -163,7 +163,7 @@ class DeepspeedStrategy(Strategy):
         return nullcontext()
 
     def backward(self, loss: Tensor) -> None:
-        """Adds the gradients of a loss to those of the step. The caller has already scaled the loss."""
+        """Accumulates a loss's gradients. The caller has already scaled the loss."""
         self._get_engine().backward(loss, scale_wrt_gas=False)
 
     def inspect_gradients(
@@ -216,7 +216,7 @@ class DeepspeedStrategy(Strategy):
         self._sharded_optimizer.step(shards, self.optimizer.param_groups)
 
     def train_only(self, names: frozenset[str]) -> None:
-        """Selects the parameters to train, also in the sharded optimizer."""
+        """Selects the parameters to train, in both the module and the sharded optimizer."""
         super().train_only(names)
         self._sharded_optimizer.train_only(names)
 

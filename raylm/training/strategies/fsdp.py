@@ -1,13 +1,11 @@
-"""Fully sharded data parallelism with PyTorch's FSDP2: each rank has a shard of the weights, gradients and optimizer
-state.
+"""Fully sharded data parallelism with PyTorch's FSDP2: shards weights, gradients and optimizer state across ranks.
 
-The matrices of a decoder block are gathered for its forward pass, in the data type of autocast, and released after it.
-So is the embedding, in the data type of its shards, and the output layer for the loss. Norms, biases, and an embedding
-that is also the output layer, are gathered in fp32 and stay gathered until the backward pass. Models use these without
-autocast, so the results are the same as with DDP.
+A decoder block's matrices are gathered in the autocast dtype for its forward pass, then released. The same goes for the
+embedding (in its shards' dtype) and for the output layer during the loss. Norms, biases and tied embeddings are
+gathered in fp32 and stay gathered until the backward pass. Models use these without autocast, so results match DDP.
 
-Gradients are reduced in fp32 after every micro-batch. Reducing them only after the last one would need less traffic,
-but memory for full gradients on each rank.
+Gradients are reduced in fp32 after every micro-batch. Reducing once per step would cut traffic, but each rank would
+need memory for full gradients.
 """
 
 import math
@@ -170,7 +168,7 @@ class FsdpStrategy(Strategy):
     def inspect_gradients(
         self, batch: PackedBatch, forward_context: AbstractContextManager[None], visit: GradientVisitor
     ) -> None:
-        """Passes this rank's rows of the gradients of all ranks to `visit`, and deletes them."""
+        """Passes this rank's shard of the reduced gradients to `visit`, then discards them."""
         with forward_context:
             sums = self.module(batch)
         sums[0].backward()
@@ -193,7 +191,7 @@ class FsdpStrategy(Strategy):
         self.optimizer.zero_grad(set_to_none=True)
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """With several copies of the model, sums the gradients over the copies only after the last micro-batch."""
+        """With several model replicas, syncs gradients across replicas only after the last micro-batch."""
         self.module.set_requires_all_reduce(last)
         return nullcontext()
 

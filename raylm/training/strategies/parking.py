@@ -1,8 +1,8 @@
-"""Parks the frozen decoder blocks of LISA: on the device, their matrices have the data type of a step.
+"""Saves device memory in LISA by parking frozen decoder blocks: their matrices are kept in the compute dtype.
 
-Autocast would round them to the same values, so the results do not change, and a frozen weight needs two bytes on the
-device instead of four. Its exact values wait in host memory until the block is selected again. Discarding them would
-save that memory, but lose every update that is smaller than the rounding.
+A parked weight takes two bytes instead of four, and results are identical because autocast would round it the same way.
+The exact values wait in host memory until the block is selected again. Discarding them would save that memory, but
+would lose updates too small for the compute dtype to represent.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,7 +38,7 @@ class Parking:
     """
 
     def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
-        """Changes nothing yet. precision: that of a step, bf16 or fp16."""
+        """Leaves the model unchanged for now. precision: the compute precision, bf16 or fp16."""
         self._model = module.model
         self._precision = precision
         self._is_sharded = is_sharded

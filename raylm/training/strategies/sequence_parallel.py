@@ -1,8 +1,7 @@
-"""Sequence parallelism: splits each packed sequence among ranks, so that each stores a part of the activations.
+"""Sequence parallelism: splits each packed sequence across ranks, so each stores only part of the activations.
 
-A group of ranks computes the micro-batches of its members one after the other, each on its part of the tokens. So data
-is distributed to ranks as without sequence parallelism, and only attention needs other tokens
-(models/attention/ulysses.py).
+A group of ranks works through its members' micro-batches in turn, with each rank handling a slice of the tokens. Data
+is assigned to ranks as usual, and only attention needs the other ranks' tokens (models/attention/ulysses.py).
 """
 
 import math

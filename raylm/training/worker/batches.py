@@ -1,4 +1,4 @@
-"""Passes the micro-batches of a rank to the training loop, one step at a time."""
+"""Feeds a rank's micro-batches to the training loop, one step at a time."""
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence

@@ -20,8 +20,8 @@ _POLL_S = 1.0
 
 
 def convert_models(config: TrainConfig, device: torch.device, world_size: int) -> None:
-    """Returns when each node has the bf16 form of the policy, the teacher and the reward models. All ranks must call
-    it. Raises ModelError on a node that cannot convert a model."""
+    """Blocks until every node has bf16 versions of the policy, teacher and reward models. All ranks must call it.
+    Raises ModelError on any node where conversion fails."""
     models = [config.model]
     if config.objective.teacher:
         models.append(make_teacher_use(config).config)
@@ -43,8 +43,8 @@ def convert_models(config: TrainConfig, device: torch.device, world_size: int) -
 
 
 def run_on_all_ranks(function: Callable[[], None], device: torch.device) -> None:
-    """Calls a function in a thread, and returns when it has ended on all ranks, however long that takes. Raises its
-    error on this rank at once."""
+    """Runs a function in a thread and waits, with no timeout, for all ranks to finish. An error on this rank is raised
+    immediately."""
     threads = ThreadPoolExecutor(1, "conversion")
     pending = threads.submit(function)
     threads.shutdown(wait=False)

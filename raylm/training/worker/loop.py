@@ -35,7 +35,7 @@ def train_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequ
         saved_step = run.step
         while not run.is_over:
             started = time.perf_counter()
-            run.heartbeat(f"waits for the data of step {run.step + 1}")
+            run.heartbeat(f"is waiting for data for step {run.step + 1}")
             with _save_if_inputs_fail(run, callbacks, saved_step):
                 run.micro_batches = next(iterator)
                 data_seconds = time.perf_counter() - started
@@ -111,10 +111,10 @@ def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: in
 def _describe_remedy(run: Run) -> str:
     """Returns what to do if the first step of an attempt is not finite. The learning rate has had no effect yet."""
     if run.job.start_from is None:
-        return "The base model gives these values: try training.precision=fp32, with training.resume=auto."
+        return "The base model already produces these values: try training.precision=fp32 with training.resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
     if run.job.start_from.parent != run.job.run.checkpoints:
-        return f"{problem} start in a new run.dir, with an older checkpoint in training.resume or without one."
+        return f"{problem} start in a new run.dir, from an older checkpoint (training.resume) or the base model."
     return (
         f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "
         "run.overwrite=true training.resume=null."
@@ -135,5 +135,5 @@ def _agree_to_save(run: Run) -> bool:
     save, stop = run.strategy.sum_numbers([run.save_requested, bool(run.requested_stop)]).tolist()
     run.save_requested = False
     if stop and run.step < run.job.num_steps:
-        run.stopped = run.requested_stop or "a callback on another rank has stopped it"
+        run.stopped = run.requested_stop or "a callback on another rank requested it"
     return bool(save) or run.is_over

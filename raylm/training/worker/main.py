@@ -221,4 +221,4 @@ def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter)
         logger.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
     else:
         logger.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
-    logger.info("the model uses the attention implementation %s", get_attention(module.model).removeprefix("raylm_"))
+    logger.info("attention implementation: %s", get_attention(module.model).removeprefix("raylm_"))

@@ -43,8 +43,8 @@ class RankMemory:
 
 
 def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world_size: int) -> Path | None:
-    """Returns the run directory if the experts of QLoRA do not fit into host memory before they are quantized, else
-    None. They need four times the memory then. All ranks must call it before they load the model."""
+    """Returns the run directory if QLoRA's experts don't fit in host memory before quantization, when they're four
+    times as large. Otherwise returns None. All ranks must call it before loading the model."""
     config = job.config
     num_weights = _count_quantized_expert_weights(config)
     if not num_weights:
@@ -61,7 +61,7 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
         return None
     if rank == 0:
         logger.info(
-            "The experts need %s GiB before they are quantized, and a rank has %s GiB of host memory. If the model's "
+            "The experts need %s GiB before quantization, but each rank has %s GiB of host memory. If the model's "
             "files store them separately, each rank needs that much disk space in %s while it loads.",
             format_gib(num_bytes),
             format_gib(limit_bytes),

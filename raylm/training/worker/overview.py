@@ -1,4 +1,4 @@
-"""The block in the log that says what a run does. Only the workers know its devices and precision."""
+"""Logs a summary of the run at startup. Only the workers know its devices and precision."""
 
 import logging
 from collections import Counter
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 def log_overview(
     job: WorkerJob, device: torch.device, precision: str, *, start_step: int, rank: int, world_size: int
 ) -> None:
-    """Logs the block on rank 0, from which the driver gets it (runs/worker_log.py). All ranks must call it."""
+    """Logs the summary on rank 0, which forwards it to the driver (runs/worker_log.py). All ranks must call it."""
     device_names = [_name_device(device)] * world_size
     if world_size > 1:
         dist.all_gather_object(device_names, device_names[0])
