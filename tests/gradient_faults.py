@@ -12,7 +12,7 @@ from torch import Tensor
 
 from raylm.models.attention import packed
 
-AGREE = "the gradients agree"
+AGREE = "the gradients match"
 """Start of the message of a check that finds nothing."""
 
 

@@ -91,7 +91,7 @@ def test_what_settings_and_names_show_is_refused_before_the_heavy_imports(tmp_pa
             file.write_text(yaml.safe_dump(content))
             cases.append(([command, str(file)], message))
     (tmp_path / "taken.yaml").write_text(yaml.safe_dump({**tree, "run": {"dir": str(tmp_path)}}))
-    taken = "is not empty and not a run directory of raylm"
+    taken = "is not empty and not a raylm run directory"
     cases += [([command, str(tmp_path / "taken.yaml")], taken) for command in ("train", "plan")]
     cases += [(["generate", "m", "Who are you?", setting], message) for setting, message in OUTPUTS]
     found = heavy_after([arguments for arguments, _ in cases])

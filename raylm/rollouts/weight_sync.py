@@ -153,7 +153,7 @@ class MergedWeights:
             parameter.data = parameter.data.float()  # modules_to_save has the data type of the base
 
     def read(self, checkpoint: Path, device: torch.device, dtype: torch.dtype) -> Iterator[tuple[str, Tensor]]:
-        """Yields the weights, one decoder block at a time. Then yields the base's tensors that transformers ignores,
+        """Yields the weights, one decoder block at a time. Then yields the base's tensors that Transformers ignores,
         because vLLM can have layers for them.
 
         device, dtype: the engine's. Weights are merged and cast there, because an engine has only one CPU thread.

@@ -29,8 +29,8 @@ REPORT = {
 @pytest.mark.parametrize(
     ("changes", "is_serious", "text"),
     [
-        ({"error": "no answer"}, True, "h1 runs no tasks: no answer. Submit this check as a Ray job"),
-        ({"storage": "is not the folder that the driver has"}, True, "Mount the same file system"),
+        ({"error": "no answer"}, True, "h1 can't run tasks: no answer. Submit this check as a Ray job"),
+        ({"storage": "is not the same folder as on the driver"}, True, "Mount the same file system"),
         ({"free": GIB // 2}, True, "run.dir has less than 1 GiB free"),
         ({"tmp_used": 0.96}, True, "is almost full"),
         (
@@ -39,7 +39,7 @@ REPORT = {
             r"torch 2.12.0 \(driver: 2.13.0\). Use",
         ),
         ({"cuda_works": False}, True, r"PyTorch \(CUDA: 13.0\) cannot use the GPUs .*580.65"),
-        ({"shm": 2 * GIB}, False, "Ray then stores objects on the disk"),
+        ({"shm": 2 * GIB}, False, "Ray will store objects on disk"),
         ({"shm": GIB // 16}, True, "NCCL needs more"),
     ],
 )

@@ -58,6 +58,6 @@ def test_a_job_from_outside_survives_a_lost_node_and_grows_onto_a_new_one(
     (run / "stop").touch()
     output, _ = job.communicate(timeout=300)
     assert job.returncode == 0, output
-    assert output.count("The workers were lost and start again") == 1
+    assert output.count("The workers were lost and are restarting") == 1
     steps = [line["step"] for line in read_metrics(run)]
     assert steps == list(range(1, len(steps) + 1))

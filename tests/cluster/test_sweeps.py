@@ -44,7 +44,7 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     three.power_off(json.loads((run / "ranks/00000.json").read_text())["host"])
     output, _ = driver.communicate(timeout=600)
     assert [trial.state for trial in read_trials(folder).values()] == ["finished", "finished"], output
-    assert "trial 0 was lost and resumes from its checkpoint" in output
+    assert "trial 0 was lost and is resuming from its checkpoint" in output
     assert read_attempts(run)[1].first_step >= 50
     assert [line["step"] for line in read_metrics(run) if "train/loss" in line] == list(range(1, 401))
     assert (folder / "best/export/model.safetensors").is_file()

@@ -201,7 +201,7 @@ def test_train_runs_as_a_job(
     assert (run_dir / "export" / "model.safetensors").is_file()
 
     block = r"  strategy +single\n  workers +1 on CPU\n  precision +\w+\n  steps +4\n"
-    assert "the model uses the attention implementation segments" in job.stdout
+    assert "attention implementation: segments" in job.stdout
     assert re.search(f"{block}  run directory  {run_dir}\n", job.stdout), job.stdout
     assert re.search(r"^[\d-]{10} [\d:]{8} INFO .*step 4/4  loss \S+  [\d,]+ tokens/s", job.stdout, re.MULTILINE)
     assert "started a local Ray" not in job.stdout

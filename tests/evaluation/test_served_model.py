@@ -145,7 +145,7 @@ def test_arguments_that_an_evaluation_lacks_are_refused(
     url: str, settings: dict[str, Any], tmp_path: Path, argument: str, reason: str
 ) -> None:
     (tmp_path / "score.py").write_text(SCORE.replace("limit):", f"{argument}):"))
-    with pytest.raises(ConfigError, match=f"has the argument {argument}, but it is not passed: {reason}"):
+    with pytest.raises(ConfigError, match=f"requires the argument {argument}, but it is not passed: {reason}"):
         raylm.evaluate({"model": f"{url}#echo", **settings})
 
 
@@ -283,7 +283,7 @@ def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any
     with pytest.raises(ConfigError, match=r"is not a vLLM server, .* or set rewards"):
         raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})
     (tmp_path / "score.py").write_text(SCORE.replace("limit):", "missing):"))
-    with pytest.raises(ConfigError, match="has the argument missing, but the dataset has no such column"):
+    with pytest.raises(ConfigError, match="requires the argument missing, but the dataset has no such column"):
         raylm.evaluate({"model": f"{url}#echo", **settings})
 
 

@@ -80,14 +80,14 @@ def test_a_run_that_starts_from_the_diverged_checkpoint_of_another(config: Train
     with pytest.raises(TrainingError):
         train(config, ["optimizer.learning_rate=1e30", "checkpoint.interval_steps=1"])
     branch = [f"training.resume={tmp_path}/run/checkpoints/step-00000001", f"run.dir={tmp_path}/branch"]
-    with pytest.raises(TrainingError, match=r"start in a new run\.dir, with an older checkpoint .* or without one"):
+    with pytest.raises(TrainingError, match=r"start in a new run\.dir, from an older checkpoint .* or the base model"):
         train(config, branch)
     assert train(config, [f"run.dir={tmp_path}/new"]).steps == NUM_STEPS
 
 
 @pytest.mark.parametrize("step", [1, 3])
 def test_a_full_disk(config: TrainConfig, step: int) -> None:
-    with pytest.raises(RunDirError, match="Free space") as caught:
+    with pytest.raises(RunDirError, match="Free up disk space") as caught:
         train(config, callbacks=[Fails(step, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))])
     follow(caught.value, config)
 
@@ -114,7 +114,7 @@ def test_a_damaged_checkpoint(config: TrainConfig, keep_last: int) -> None:
         train(config, ["training.resume=auto"])
     shutil.rmtree(caught.value.where)
     if keep_last == 1:
-        with pytest.raises(RunDirError, match="has trained at least up to step 4, but no checkpoint") as caught:
+        with pytest.raises(RunDirError, match="has trained to at least step 4, but no checkpoint") as caught:
             train(config, ["training.resume=auto"])
     follow(caught.value, config)
 
@@ -133,7 +133,7 @@ def test_too_little_memory(config: TrainConfig, step: int) -> None:
 
 def test_a_metric_that_the_evaluation_does_not_have(config: TrainConfig) -> None:
     config = load_config(TrainConfig, config, {"data.eval_ratio": 0.2, "training.eval_interval_steps": 3})
-    with pytest.raises(ConfigError, match="is not a metric of this evaluation") as caught:
+    with pytest.raises(ConfigError, match="was not reported by this evaluation") as caught:
         train(config, ["checkpoint.metric=eval/rewards/margins"])
     follow(caught.value, config, "checkpoint.metric=eval/perplexity")
 

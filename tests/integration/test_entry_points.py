@@ -206,7 +206,7 @@ def check_train(case: Case, folder: Path) -> None:
     card = (case.run / "export/README.md").read_text()
     has_windows = WINDOWS.items() <= case.configuration.settings.items()
     assert (result.data["num_windows"] > 1) == has_windows
-    assert f"{Path(case.data).name}: {'read in windows' if has_windows else '12 rows'}, digest" in card
+    assert f"{Path(case.data).name}: {'streamed in windows' if has_windows else '12 rows'}, digest" in card
     for path in list_model_files(case.run / "export"):  # which --push uploads
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])

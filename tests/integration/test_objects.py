@@ -61,7 +61,7 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     }
     result = raylm.train(settings)
     assert {"eval/eval-0/loss", "eval/eval-1/loss"} <= result.metrics.keys()
-    assert "(the copy of a Python object): 30 rows" in (run / "export" / "README.md").read_text()
+    assert "(copied from a Python object): 30 rows" in (run / "export" / "README.md").read_text()
     assert not shuffled.context.execution_options.preserve_order
     assert shuffled.name is None
     losses = read_losses(run)
@@ -76,12 +76,12 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
 
     branch = tmp_path / "branch"
     from_checkpoint = {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
-    with pytest.raises(CheckpointError, match=r"data\.train\.0: has other rows.* the path of this copy"):
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows.* the path of this copy"):
         in_process.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
     in_process.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
     assert read_losses(branch) == pytest.approx({step: losses[step] for step in (3, 4)})
     shutil.rmtree(run / "checkpoints/step-00000004")
-    with pytest.raises(CheckpointError, match=r"data\.eval\.0: has other rows"):
+    with pytest.raises(CheckpointError, match=r"data\.eval\.0: differs in rows"):
         in_process.train(settings, {"training.resume": "auto", "data.eval": [ROWS[1:4], ROWS[3:6]]})
     in_process.train(settings, {"training.resume": "auto"})
     assert read_losses(run) == pytest.approx(losses)

@@ -269,10 +269,8 @@ def test_resuming_extends_a_run_and_refuses_another(
     with caplog.at_level("INFO", "raylm"):
         again = in_process.train(watched, {**resume, "training.max_steps": 14})
     assert again.steps == 14
-    assert re.search(
-        r"step-00000012: step 13 of 14 steps, learning rate \S+ \(with the previous 12 steps: ", caplog.text
-    )
+    assert re.search(r"step-00000012: step 13 of 14, learning rate \S+ \(with the previous 12 steps: ", caplog.text)
     older = {**resume, "training.resume": f"{one.run_dir}/checkpoints/step-00000012"}
-    with pytest.raises(CheckpointError, match="contains its own checkpoints, the newest step-00000014"):
+    with pytest.raises(CheckpointError, match=r"has its own checkpoints \(newest: step-00000014"):
         in_process.train(watched, older)
     assert [line["step"] for line in read_metrics(Path(one.run_dir)) if "train/loss" in line] == [*range(1, 15)]

@@ -162,7 +162,7 @@ def rate(completions):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cause"),
-    [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed its process while it was")],
+    [("import", "No module named 'only_on_the_driver'"), ("exit", "crashed while loading")],
 )
 def test_a_source_that_cannot_be_loaded_is_tried_once_per_generation_batch(
     tmp_path: Path, fault: str, cause: str
@@ -291,10 +291,10 @@ def test_complete_rollouts_are_kept_if_the_engine_fails(tiny_model_dir: Path, fu
     generate = engine.generate.remote
 
     def lose() -> None:
-        raise RuntimeError("the engine is lost")
+        raise RuntimeError("the vLLM engine died")
 
     engine.generate.remote = lambda *request: ray.remote(lose).remote() if engine.asked else generate(*request)
-    with pytest.raises(RuntimeError, match="the engine is lost"):
+    with pytest.raises(RuntimeError, match="the vLLM engine died"):
         collector.collect(0, PolicyWeights(0, tmp_path))
     engine.generate.remote = generate
     (log,) = (tmp_path / "run/rollouts").glob("partial-*")
@@ -440,7 +440,7 @@ def test_a_conversation_without_a_completion_says_why(tokenizer: Any) -> None:
     runner = AsyncMock(**{"run.return_value": AgentOutcome(1.0, "has reached data.max_seq_len")})
     (rollout,) = asyncio.run(Engine()._converse(RolloutRequest(Prompt("", [], ""), "a", 1), runner))
     assert rollout.outcome == AgentOutcome(
-        None, "has not received a completion from the model: has reached data.max_seq_len", True
+        None, "never received a completion from the model: has reached data.max_seq_len", True
     )
 
 
@@ -478,5 +478,5 @@ def test_a_lost_engine_is_replaced(
     ]
     engines.close()
     WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
-    assert "engine: the engine is lost" in caplog.text
+    assert "engine: the vLLM engine died" in caplog.text
     assert "the process of the engine has ended" in caplog.text

@@ -155,7 +155,7 @@ def test_arguments_of_trl_that_are_not_passed_are_named(functions: Path, caplog:
 def test_an_environment_needs_a_reward_unless_rewards_are_optional(functions: Path) -> None:
     section = RolloutConfig(environment=f"{functions}:Chat")
     check_rewards(section, needs_rewards=False)
-    with pytest.raises(ConfigError, match="has no method get_reward"):
+    with pytest.raises(ConfigError, match="has no get_reward method"):
         check_rewards(section)
 
 

@@ -134,7 +134,7 @@ def test_a_folder_that_raylm_did_not_make_is_refused_whatever_its_files_are_call
 ) -> None:
     for name in ("config.yaml", "data.json"):
         (tmp_path / name).write_text("by hand")
-    with pytest.raises(RunDirError, match="is not empty and not a run directory of raylm"):
+    with pytest.raises(RunDirError, match="is not empty and not a raylm run directory"):
         _open(tmp_path, *overrides)
     assert _files(tmp_path) == {"config.yaml", "data.json"}
 

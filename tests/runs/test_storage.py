@@ -195,7 +195,7 @@ def test_a_run_that_its_callback_ended_is_finished(train: Train, tmp_path: Path)
 
 def test_a_prefix_with_other_files_is_never_overwritten(train: Train) -> None:
     (parse_path(URI) / "config.yaml").write_bytes(b"mine")
-    with pytest.raises(RunDirError, match="not a run directory of raylm"):
+    with pytest.raises(RunDirError, match="not a raylm run directory"):
         train("training.resume=null", "run.overwrite=true")
 
 
@@ -210,7 +210,7 @@ def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monk
             yield chunk
             wait_until(lambda: beats, "the chunk counts as progress")
             time.sleep(0.05)
-            assert beats == ["saves step 1"], "a stalled write is no progress"
+            assert beats == ["is saving step 1"], "a stalled write is no progress"
         yield from chunks
 
     monkeypatch.setattr(shard, "serialize_shard", trickle)

@@ -51,7 +51,7 @@ def test_a_token_without_a_row_in_the_embedding_is_refused_if_the_data_can_conta
 
     tokenizer.add_special_tokens({"additional_special_tokens": ["<|image|>"], "pad_token": "<pad>"})
     check()  # Gemma 3 1B and many fine-tuned models have such tokens, which their data never contain
-    with pytest.raises(ModelError, match=r"has the token '<pad>' with id 287, .* only 287 rows.*vocab extend"):
+    with pytest.raises(ModelError, match=r"has '<pad>' with id 287, .* only 287 rows.*vocab extend"):
         check("data.allow_special_tokens=true")
     tokenizer.chat_template = tokenizer.chat_template.replace("<|im_start|>", "<|image|>")
     with pytest.raises(ModelError, match=r"'<\|image\|>'"):

@@ -97,7 +97,7 @@ def test_overwriting_keeps_what_the_run_reads_and_the_files_of_the_user(tmp_path
 def test_other_rows_in_memory_stop_a_resume(tmp_path: Path) -> None:
     start(tmp_path, rows("ab"))
     copies = list_copies(tmp_path)
-    with pytest.raises(CheckpointError, match=rf"data.train.0: has other rows.* whose copy is {copies[0]}"):
+    with pytest.raises(CheckpointError, match=rf"data.train.0: differs in rows.* resumed run's copy, {copies[0]}"):
         start(tmp_path, rows("ba"), RESUME)
     assert start(tmp_path, rows("ab"), RESUME) == "ab"
     assert list_copies(tmp_path) == copies
@@ -108,11 +108,11 @@ def test_a_stream_is_read_again_only_if_its_copy_is_missing(tmp_path: Path, capl
     assert start(tmp_path / "run", stream("abc"), limited) == "ab"
     moved = (tmp_path / "run").rename(tmp_path / "moved")
     assert start(moved, stream("cba"), limited) == "ab"
-    assert "data.train.0 is not executed again" in caplog.text
+    assert "data.train.0 won't be re-executed" in caplog.text
     with pytest.raises(CheckpointError, match=r"was copied with data\.max_rows=2"):
         start(moved, stream("abc"), RESUME)
     shutil.rmtree(moved / "datasets")
-    with pytest.raises(CheckpointError, match="has other rows"):
+    with pytest.raises(CheckpointError, match="differs in rows"):
         start(moved, stream("cba"), limited)
     assert start(moved, stream("abc"), limited) == "ab"
 
@@ -126,11 +126,11 @@ def test_only_a_run_that_resumes_itself_keeps_its_earlier_rows(tmp_path: Path) -
     start(old, stream("ab"), {"data.eval": stream("c")})
     from_checkpoint = {"training.resume": str(write_checkpoint(old))}
     assert start(old, stream("xyz"), from_checkpoint) == "ab"
-    with pytest.raises(CheckpointError, match=r"data\.train\.0: has other rows"):
+    with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows"):
         start(new, stream("xyz"), from_checkpoint)
     assert start(new, stream("ab"), from_checkpoint | {"data.eval": stream("d")}) == "ab"
     assert read_evaluated() == rows("d")
-    with pytest.raises(CheckpointError, match="has other rows"):  # even with the old rows in its own folder
+    with pytest.raises(CheckpointError, match="differs in rows"):  # even with the old rows in its own folder
         start(new, stream("xyz"), from_checkpoint)
     assert start(new, stream("xyz"), RESUME | {"data.eval": stream("e")}) == "ab"
     assert read_evaluated() == rows("d")

@@ -45,7 +45,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     ("row", "message"),
     [
         ({"messages": []}, r"line 130: has no messages.* Set data\.on_bad_row=quarantine to skip it"),
-        ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"line 130: is a row of another kind: preference pairs"),
+        ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"line 130: is a different kind of row: preference pairs"),
     ],
 )
 def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
@@ -83,7 +83,7 @@ def test_a_changed_image_stops_the_run_at_its_window(vision_model_dir: Path, tmp
     assert last
     WindowPlanner(job).prepare(1, last)
     Image.new("RGB", (32, 32), "pink").save(images[0].partition(" ")[2])
-    with pytest.raises(DataError, match=f"window {last + 1}: has other tokens than before"):
+    with pytest.raises(DataError, match=f"window {last + 1}: produced different tokens this time"):
         WindowPlanner(job).prepare(1, last)
 
 

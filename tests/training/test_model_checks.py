@@ -165,7 +165,9 @@ def test_a_teacher_can_have_more_tokens_but_not_fewer(check: Check, tmp_path: Pa
     assert "(2, such as <think>)" in check(model, *settings)
     lines = run_in_process(make_config(model, tmp_path / "trained", *settings, "training.max_steps=1"), Rows())
     assert lines[-1]["train/loss"] == pytest.approx(0, abs=1e-5)
-    with pytest.raises(ModelError, match=r"another vocabulary.* 287 is '<think>'.*raylm generate .*model data=PROMPTS"):
+    with pytest.raises(
+        ModelError, match=r"a different vocabulary.* 287 is '<think>'.*raylm generate .*model data=PROMPTS"
+    ):
         check(teacher, "objective.name=distill", f"objective.teacher={model}")
 
 

@@ -30,7 +30,7 @@ def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], step
     config = make_config(Path("m"), Path("r"), *settings)
     plan = plan_order(config, LENGTHS, None)
     assert plan.num_steps == steps
-    assert describe_steps(plan, TABLE) == f"an epoch has 6 steps of about 4 examples, the run has {steps} steps"
+    assert describe_steps(plan, TABLE) == f"6 steps per epoch, about 4 examples per step, {steps} steps in total"
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
         order = counter.build_order()
     about = "about " if is_estimated else ""
     assert (
-        describe_steps(order, TABLE) == f"an epoch has {about}18 steps of about 4 examples, the run has {steps} steps"
+        describe_steps(order, TABLE) == f"{about}18 steps per epoch, about 4 examples per step, {steps} steps in total"
     )
     assert sum(order.steps_per_epoch) >= steps
 
@@ -62,7 +62,7 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
         (
             ["data.packing=false"],
             9,
-            "The run has only 9 steps, so the model learns little. Lower training.global_batch_size (4), or raise ",
+            "The run has only 9 steps, so the model won't learn much. Lower training.global_batch_size (4), or raise ",
         ),
         (["training.global_batch_size=1", "training.micro_batch_size=1"], 9, "little. Set data.packing=false, so that"),
         (["training.global_batch_size=1", "training.micro_batch_size=1", "data.packing=false"], 9, "little. Raise "),

@@ -197,7 +197,7 @@ def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own
     job = start(RESUME)
     assert job.start_from == origin
     assert [attempt.first_step for attempt in job.attempts] == [0, 2]
-    with pytest.raises(RunDirError, match=f"contains a run that has started from {origin}"):
+    with pytest.raises(RunDirError, match=f"contains a run that started from {origin}"):
         start({"training.resume": str(shutil.copytree(origin, origin.with_name("step-00000003")))})
 
 

@@ -48,5 +48,5 @@ def test_errors_name_the_configuration_file(sweep: dict[str, Any], tmp_path: Pat
     file.write_text(yaml.safe_dump({**sweep, "metric": "train/los"}))
     for arguments in ([str(file)], [str(file), "--dry-run"]):
         assert main(["sweep", *arguments]) == 2
-        error = f"error: {file}: metric: 'train/los' is not a metric of a run. Did you mean train/loss?\n"
+        error = f"error: {file}: metric: 'train/los' is not a known metric. Did you mean train/loss?\n"
         assert capsys.readouterr().err == error

@@ -87,9 +87,7 @@ def test_checkpoints_are_saved_at_every_evaluation(settings: dict[str, Any], wri
     other = [evaluation["set"]["data.eval"], str(write_dataset(PAIRS[:2], "f.json"))]
     several = {"set": {**evaluation["set"], "data.eval": other}, "metric": "eval/f/loss"}
     assert make_trial_configs(settings, several).metric == "eval/f/loss"
-    with pytest.raises(
-        ConfigError, match=r"metric: 'eval/g/loss' is not a metric of a run\. Did you mean eval/[ef]/loss"
-    ):
+    with pytest.raises(ConfigError, match=r"metric: 'eval/g/loss' is not a known metric\. Did you mean eval/[ef]/loss"):
         make_trial_configs(settings, {**several, "metric": "eval/g/loss"})
 
 
@@ -131,8 +129,8 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 is above the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
         ({"metric": "eval/loss"}, ConfigError, "metric: eval/loss needs data.eval"),
-        ({"metric": "loss"}, ConfigError, "'loss' is not a metric of a run"),
-        ({"scheduler": "asha"}, ConfigError, "trials report only at their end. Set checkpoint.interval_steps"),
+        ({"metric": "loss"}, ConfigError, "'loss' is not a known metric"),
+        ({"scheduler": "asha"}, ConfigError, "trials report only when they finish. Set checkpoint.interval_steps"),
         (
             {"space.optimizer.weight_decay": {"choice": [1], "when": {"optimizer.nam": 1}}},
             ConfigError,
@@ -169,7 +167,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"base.cluster.num_workers": 2, "resources.gpus_per_worker": 0.5},
             ConfigError,
-            "resources.gpus_per_worker: 0.5 excludes cluster.num_workers=2",
+            "resources.gpus_per_worker: 0.5 conflicts with cluster.num_workers=2",
         ),
         ({"resources": {"gpus_per_worker": 0.5, "num_workers": 2}}, ConfigError, "cannot share a GPU"),
         (
@@ -177,7 +175,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
             ClusterError,
             "^resources: a trial needs 9,999 CPUs .9999 per worker., but",
         ),
-        ({"metric": "train/los"}, ConfigError, "metric: 'train/los' is not a metric of a run. Did you mean train/loss"),
+        ({"metric": "train/los"}, ConfigError, "metric: 'train/los' is not a known metric. Did you mean train/loss"),
         ({"base.cluster": {"num_workers": [1, 2]}, "set.training.global_batch_size": 4}, ConfigError, "is elastic"),
     ],
 )

@@ -152,7 +152,7 @@ class ConversationRecorder:
         structured = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
         if params.n > 1 or (structured and not structured.structural_tag) or prompt.get("multi_modal_data"):
             raise make_validation_error(
-                "Training requests must ask for one completion, without images, structured outputs or forced tool calls."
+                "Training allows one completion per request, with no images, structured outputs or forced calls."
             )
         number = self._num_calls
         self._num_calls += 1

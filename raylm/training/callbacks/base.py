@@ -84,7 +84,7 @@ class StepResult:
 class Run:
     """A training run on one rank.
 
-    `strategy.module.model` is the transformers or PEFT model. Its weights are shards if `strategy.has_full_weights`
+    `strategy.module.model` is the Transformers or PEFT model. Its weights are shards if `strategy.has_full_weights`
     is false. `strategy` also has `rank`, `world_size`, `device` and `optimizer`.
     """
 

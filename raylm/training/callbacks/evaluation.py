@@ -85,7 +85,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     objective = run.strategy.module.objective
     # Columns: sum of the loss, sums of the metrics, number of labels or pairs, number of labels.
     totals = torch.zeros(len(names) or 1, 3 + len(objective.metrics), dtype=torch.float64, device=strategy.device)
-    for batch, sums in forward_all(run, batches, "evaluates"):
+    for batch, sums in forward_all(run, batches, "is evaluating"):
         counts = torch.tensor([objective.count(batch), batch.loss_tokens], device=strategy.device)
         totals[batch.eval_set if names else 0] += torch.cat([sums, counts])
     totals = strategy.sum_over_ranks(totals)

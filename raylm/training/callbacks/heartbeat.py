@@ -52,7 +52,7 @@ class Heartbeat(Callback):
     def start(self, run: Run) -> None:
         """Registers this group of workers, and starts the watchdog thread."""
         self._progress = 0
-        self._activity = "starts"
+        self._activity = "is starting"
         self._last_heartbeat_s = time.monotonic()
         run.job.run.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)

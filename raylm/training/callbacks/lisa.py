@@ -31,7 +31,7 @@ class Lisa(Callback):
     def __init__(
         self, config: LisaConfig, model: nn.Module, trainable: Sequence[tuple[str, nn.Parameter]], *, seed: int
     ) -> None:
-        """Finds the decoder block of each trainable parameter of a transformers model. Raises ModelError."""
+        """Finds the decoder block of each trainable parameter of a Transformers model. Raises ModelError."""
         self._config = config
         self._seed = seed
         self._interval = -1

@@ -94,7 +94,7 @@ class RolloutEvaluation(Callback):
             self._weights = None
         weights = self._publish_weights(run)
         pending = self._submit(lambda collector: collector.evaluate(weights, run.job.num_steps))
-        metrics = self._wait(run, pending, "evaluates")
+        metrics = self._wait(run, pending, "is evaluating")
         if has_averages:
             self._weights = None
         return metrics

@@ -72,7 +72,7 @@ def check_embedding(
         unused = control - {tokenizer.bos_token, tokenizer.eos_token}
     for token_id, token in sorted((token_id, token) for token, token_id in tokenizer.get_vocab().items()):
         if token_id >= vocab_size and (token not in unused or token in str(tokenizer.chat_template)):
-            problem = f"its tokenizer has the token {token!r} with id {token_id}, but its embedding has only {vocab_size} rows."
+            problem = f"its tokenizer has {token!r} with id {token_id}, but its embedding has only {vocab_size} rows."
             remedy = "Use the original model's tokenizer, and add tokens with `raylm vocab extend`."
             raise ModelError(name, problem, remedy)
 

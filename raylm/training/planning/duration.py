@@ -30,7 +30,7 @@ _GPU_UTILIZATION = (0.25, 0.9)
 _A100_FLOPS = {"bf16": 312e12, "fp16": 312e12, "fp32": 19.5e12}
 """Peak FLOP/s for GPU plans that are made on a machine without a GPU."""
 _WITHOUT_SCORES = ("linear_attention", "mamba", "conv", "mlp", "moe")
-"""Layer types in transformers whose cost per token doesn't grow with the sequence length."""
+"""Layer types in Transformers whose cost per token doesn't grow with the sequence length."""
 
 
 @dataclass(frozen=True, slots=True)

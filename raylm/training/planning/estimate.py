@@ -27,7 +27,7 @@ from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_s
 from raylm.utils.device import resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
-"""Host memory of a worker before it loads the model: Python, PyTorch, transformers and Ray."""
+"""Host memory of a worker before it loads the model: Python, PyTorch, Transformers and Ray."""
 
 
 def plan_training(

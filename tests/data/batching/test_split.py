@@ -186,7 +186,7 @@ def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
 
 
 def test_a_single_row_cannot_be_split(tiny_model_dir: Path, tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"data\.eval_ratio: leaves no row to train on"):
+    with pytest.raises(DataError, match=r"data\.eval_ratio: leaves no rows to train on"):
         _list_rows(_configure(tiny_model_dir, write_rows(tmp_path / "a.jsonl", [chat("a", "b")] * 3)), tmp_path)
 
 

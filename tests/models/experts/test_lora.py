@@ -174,7 +174,7 @@ def test_named_modules_are_never_replaced_by_the_experts(published: Published, m
         ("qwen3_moe", ["lora.expert_rank=2", "lora.dropout=0.1"], "lora.expert_rank excludes lora.dropout"),
         ("qwen3_moe", ["lora.expert_rank=2", "lora.use_dora=true"], "lora.expert_rank excludes lora.use_dora"),
         ("qwen3_moe", ["lora.expert_alpha=2"], "lora.expert_alpha has no effect"),
-        ("qwen3_moe", ["lora.expert_rank=2", "optimizer.name=soap"], "adapters of all experts of a layer as one"),
+        ("qwen3_moe", ["lora.expert_rank=2", "optimizer.name=soap"], "all expert adapters in a layer as one"),
         ("qwen3_moe", ["lora.expert_rank=2", "lora.rank_pattern={'.*_proj': 8}"], r"matches .*experts\.gate_up_proj"),
         ("glm4_moe", ["lora.target_modules=[up_proj]", "lora.dropout=0.1"], r"neither dropout nor DoRA for .*up_proj"),
     ],

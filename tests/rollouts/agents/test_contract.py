@@ -267,7 +267,7 @@ def test_a_bad_tool_costs_at_most_its_own_conversation(sandbox: SandboxRun) -> N
     assert raised.reward == 1
     assert raised.problem.startswith(f"execute raised ConnectionError: no network ({sandbox.folder}/sandbox.py, line")
     assert sandbox.results["raises"] == ["Error: ConnectionError: no network"]
-    assert sandbox.outcomes["exits"] == AgentOutcome(None, "ended its process with exit code 3", has_failed=True)
+    assert sandbox.outcomes["exits"] == AgentOutcome(None, "exited with code 3", has_failed=True)
 
 
 def test_conversations_run_at_the_same_time(sandbox: SandboxRun) -> None:
@@ -303,7 +303,7 @@ def test_a_timeout_exits_a_context_manager_and_ends_its_processes(tmp_path: Path
     exec(compile(HANGING, file, "exec"), namespace)
     environment = partial(namespace["Hanging"], folder=tmp_path)
     (outcome,) = run("http://unused", [{"length": 40}], environment=environment, timeout_s=3)
-    assert outcome == AgentOutcome(None, f"did not end within 3 s ({file}, line 15, in reset)", has_failed=True)
+    assert outcome == AgentOutcome(None, f"did not finish within 3 s ({file}, line 15, in reset)", has_failed=True)
     assert (tmp_path / "exited").exists()
     assert has_ended(tmp_path / "pid")
 
@@ -351,7 +351,7 @@ def test_a_client_that_an_agent_creates_on_import_talks_to_the_policy(
     ("code", "problem"),
     [
         ("import no_such_package", "cannot load .* No module named 'no_such_package'"),
-        ("import os; os._exit(3)", "ended its process with exit code 3"),
+        ("import os; os._exit(3)", "exited with code 3"),
     ],
 )
 def test_an_agent_that_cannot_be_imported_is_refused(tmp_path: Path, code: str, problem: str) -> None:
@@ -366,7 +366,7 @@ def test_an_environment_is_checked_without_calling_its_service(paid_service: Scr
     check_rewards(RolloutConfig(environment=f"{tmp_path}/user.py:User"))
     assert paid_service.requests == []
     (tmp_path / "silent.py").write_text("class User:\n    pass\n")
-    with pytest.raises(ConfigError, match="has no method get_reward"):
+    with pytest.raises(ConfigError, match="has no get_reward method"):
         check_rewards(RolloutConfig(environment=f"{tmp_path}/silent.py:User"))
 
 

@@ -126,7 +126,7 @@ def test_functions_can_be_tools(tmp_path: Path) -> None:
     (tmp_path / "tools.py").write_text(f'{text}        second: Another.\n    """\n\ndef bad(x):\n    "Does it."\n')
     (tool,) = load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:add",))).schemas
     assert tool["function"]["parameters"]["required"] == ["first", "second"]
-    with pytest.raises(ConfigError, match="needs a type"):
+    with pytest.raises(ConfigError, match="a type annotation"):
         load_environment(RolloutConfig(environment=(f"{tmp_path}/tools.py:bad",)))
 
 
@@ -160,5 +160,5 @@ def test_each_tool_needs_its_own_name() -> None:
     (schema,) = load_environment(RolloutConfig(environment=[make_tool()])).schemas
     assert schema["function"]["name"] == "buy"
     for tools in ([make_tool(), make_tool()], [partial(make_tool(), item="tea")]):
-        with pytest.raises(ConfigError, match="has no name of its own"):
+        with pytest.raises(ConfigError, match="has no unique name"):
             load_environment(RolloutConfig(environment=tools))

@@ -269,7 +269,7 @@ def test_pieces_that_are_missing_are_found(tmp_path: Path) -> None:
         writer.save({"a": Piece(torch.ones(2), start, (4,))}, CheckpointMeta(step), last=True)
         writer.wait()
         path = tmp_path / f"step-{step:08d}"
-        with pytest.raises(CheckpointError, match=r"lacks elements of a"):
+        with pytest.raises(CheckpointError, match=r"is missing elements of a"):
             open_state(path, read_meta(path))["a"]
 
 

@@ -47,7 +47,7 @@ def test_missing_and_damaged_files(tmp_path: Path) -> None:
         (["train/loss", "train/rewards/chosen", "train/accuracy"], ["accuracy", "loss", "rewards"]),
         (
             ["train/loss", "train/completions/mean_length", "train/reward"],
-            ["reward", "length of completions (tokens)", "loss"],
+            ["reward", "completion length (tokens)", "loss"],
         ),
         (["mine/score", "eval/a/loss", "memory/host_gib"], ["loss", "memory (GiB)", "mine/score"]),
     ],

@@ -107,11 +107,11 @@ def test_the_page_shows_the_rows_of_a_step_with_their_trained_tokens(run: Path) 
 
 
 def test_unknown_steps_and_rows_are_errors(run: Path) -> None:
-    with pytest.raises(RunDirError, match=r"has no step 13\. It has the steps 1 to 12"):
+    with pytest.raises(RunDirError, match=r"has no step 13\. It has steps 1 to 12"):
         raylm.explain(run, step=13)
-    with pytest.raises(DataError, match=r"other.jsonl:1: is not a row of this run. Write FILE:LINE, such as rows"):
+    with pytest.raises(DataError, match=r"other.jsonl:1: is not a row of this run. Use FILE:LINE, such as rows"):
         raylm.explain(run, row="other.jsonl:1")
-    with pytest.raises(DataError, match=r"rows\.jsonl:99: was not trained"):
+    with pytest.raises(DataError, match=r"rows\.jsonl:99: was not used in training"):
         raylm.explain(run, row="rows.jsonl:99")
 
 
@@ -130,7 +130,7 @@ def test_a_row_that_has_changed_is_named(run: Path) -> None:
     file.write_text(before.replace("row number 3,", "row number three,"))
     (one, _), (other, _) = (raylm.explain(run, row=f"rows.jsonl:{line}") for line in (4, 5))
     file.write_text(before)
-    assert one.text == "(the file has changed: this row had other tokens)"
+    assert one.text == "(the file has changed since this row was trained on)"
     assert "row number 4" in other.text
     assert replay(run, 11).changes == [f"{file} has changed"]
 
@@ -169,7 +169,7 @@ def test_a_row_whose_loss_is_not_finite_comes_first(tiny_model_dir: Path, tmp_pa
     rows = [{"input_ids": [5, 250 if number == 6 else 7 + number, 9, 10]} for number in range(8)]
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     settings = (f"data.train={tmp_path}/rows.jsonl", "data.packing=false", "data.shuffle=false")
-    with pytest.raises(TrainingError, match=r"step 2: the loss is nan.*`raylm explain RUN` shows damaged rows"):
+    with pytest.raises(TrainingError, match=r"step 2: the loss is nan.*`raylm explain RUN` shows bad rows"):
         train(make_config(tmp_path / "model", tmp_path / "run", *settings))
     for explained in (raylm.explain(tmp_path / "run", count=1), raylm.explain(tmp_path / "run", step=2, count=1)):
         assert [row.row for row in explained] == ["rows.jsonl:7"]
@@ -183,7 +183,7 @@ def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path
     train(make_config(tiny_model_dir, tmp_path / "run", *settings))
     file.write_text(file.read_text().replace("yes 1", "never"))
     texts = {row.row: row.text for row in raylm.explain(tmp_path / "run", step=1)}
-    assert texts.pop("rows.jsonl:2") == "(the file has changed: this row had other tokens)"
+    assert texts.pop("rows.jsonl:2") == "(the file has changed since this row was trained on)"
     assert all("⟦yes" in text for text in texts.values())
 
 

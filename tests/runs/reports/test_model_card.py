@@ -59,7 +59,7 @@ def test_a_card_repeats_its_run_and_keeps_what_the_user_writes(tmp_path: Path) -
     assert "secret" not in str(card)
     for part in ("- rows.jsonl: 1,200 rows, digest `abc`", "`eval/loss`: 1.25", "- torch 2."):
         assert part in card.text
-    assert "From the checkpoint" not in card.text, "a restart changes no step"
+    assert "Resumed from step" not in card.text, "a restart changes no step"
     assert recipe_of(card).training == load_config(TrainConfig, SETTINGS).training
     file = tmp_path / "export/README.md"
     assert file in list_model_files(file.parent)
@@ -73,10 +73,7 @@ def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     card = card_of(tmp_path, 10, first, longer)
     assert (recipe_of(card).training.max_steps, recipe_of(card).optimizer.weight_decay) == (7, 0.5)
     default = load_config(TrainConfig, SETTINGS).optimizer.weight_decay
-    assert (
-        f"step 7: the same with `training.resume=auto training.max_steps=12 optimizer.weight_decay={default}`"
-        in card.text
-    )
+    assert f"step 7 with `training.resume=auto training.max_steps=12 optimizer.weight_decay={default}`" in card.text
     assert "the code of training.callbacks has changed" in card.text
     assert "the weights after step 10 of 12" in card.text
 
@@ -88,7 +85,7 @@ def test_a_card_names_a_rate_that_is_the_default_of_another_method(tmp_path: Pat
 
 def test_a_card_names_another_precision(tmp_path: Path) -> None:
     text = card_of(tmp_path, 7, attempt(0, {}), attempt(3, {"training.precision": "fp32"})).text
-    assert "step 3: the same with `training.resume=auto training.precision=fp32`" in text
+    assert "step 3 with `training.resume=auto training.precision=fp32`" in text
 
 
 @pytest.mark.parametrize("arguments", ["--token hunter2", "-t hunter2", "hunter2", "--header 'X-Team: hunter2'"])
@@ -155,7 +152,7 @@ def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: p
     assert main(["runs", str(tmp_path / "runs"), "--of", str(model)]) == 0
     assert capsys.readouterr().out == f"{run}  step 3\n"
     assert main(["runs", str(model), "--of", str(model)]) == 2
-    assert "/former/place: has made" in capsys.readouterr().err
+    assert "/former/place: produced" in capsys.readouterr().err
     assert main(["runs", str(tmp_path / "runs"), "--of", str(run)]) == 2
 
 

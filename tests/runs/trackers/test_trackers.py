@@ -211,7 +211,7 @@ def test_no_secret_is_written(
     fails = make_run(run_dir, "metrics.report_to=[mlflow, wandb]", "training.resume=auto", "metrics.project=other")
     with send_metrics(fails, run_dir):
         take_steps(run_dir, 3, 5)
-    assert {name for name in ("mlflow", "wandb") if f"{name} lacks metrics" in caplog.text} == {"mlflow", "wandb"}
+    assert {name for name in ("mlflow", "wandb") if f"{name} is missing metrics" in caplog.text} == {"mlflow", "wandb"}
     holding = [path for path in tmp_path.rglob("*") if path.is_file() and SECRET.encode() in path.read_bytes()]
     assert holding == []
     said = capfd.readouterr()
@@ -235,7 +235,7 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
         return load_config(TrainConfig, base, overrides).metrics
 
     check_trackers(section("metrics.report_to=[tensorboard, wandb, mlflow]", "metrics.wandb.mode=offline"))
-    with pytest.raises(ConfigError, match=r"wandb has no API key\. Set WANDB_API_KEY, call `wandb login`, or set"):
+    with pytest.raises(ConfigError, match=r"wandb has no API key\. Set WANDB_API_KEY, run `wandb login`, or set"):
         check_trackers(section("metrics.report_to=[wandb]"))
     real = importlib.util.find_spec
     monkeypatch.setattr(uploader, "find_spec", lambda name: None if name in ("wandb", "sqlalchemy") else real(name))

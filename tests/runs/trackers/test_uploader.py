@@ -68,7 +68,7 @@ def test_a_tracker_later_gets_the_metrics_that_it_has_refused(
     (message,) = caplog.messages
     assert message == (
         "metrics.report_to: tensorboard failed: ConnectionError: http://host is away. "
-        "Training continues; missing metrics are sent once it works again"
+        "Training continues; missing metrics will be sent when the tracker recovers"
     )
 
 

@@ -74,7 +74,7 @@ def test_the_plan_goes_through_one_set_after_the_other() -> None:
     plan = plan_evaluation(config, lengths, np.array([0, 0, 1, 1, 1]))
     steps = [find_sequences(plan, step, 0, plan.global_batch_size) for step in range(plan.num_steps)]
     assert [(epoch, rows.tolist()) for epoch, rows in steps] == [(0, [0, 1]), (1, [2, 3, 4])]
-    with pytest.raises(DataError, match=r"data\.eval: b\.json: no row can be used"):
+    with pytest.raises(DataError, match=r"data\.eval: b\.json: has no usable rows"):
         plan_evaluation(config, lengths, np.zeros(5, int))
 
 

@@ -25,14 +25,14 @@ def test_the_rank_that_is_behind_is_named() -> None:
     statuses = [_status(0, 9, "computes"), _status(1, 7, "waits for the data of step 3"), _status(2, 9, "computes")]
     assert describe_stuck_ranks([*statuses], 60) == (
         "no progress for 60 s; rank 1 (process 101 on host) is stuck: it waits for the data of step 3. "
-        "Each of the others computes"
+        "Each remaining rank computes"
     )
 
 
 def test_a_process_that_does_not_run_is_named_however_far_it_is() -> None:
     found = describe_stuck_ranks([_status(0, 3, "computes"), _status(1, 4, "computes", 50.4), None], 60)
-    assert "rank 1 (process 101 on host) is stuck: it computes; its process has not run for 50 s" in found
-    assert "rank 2 has written no status" in found
+    assert "rank 1 (process 101 on host) is stuck: it computes; its process has been unresponsive for 50 s" in found
+    assert "rank 2 never reported its status" in found
     assert "rank 0 (" not in found
 
 
@@ -67,7 +67,7 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
     heartbeat.close(run)
     assert "rank 0" in found[0]
     assert "it takes step 9" in found[0]
-    assert "rank 1 has written no status" in found[0]
+    assert "rank 1 never reported its status" in found[0]
     status = read_statuses(run.job.run.ranks, 1)[0]
     assert status is not None
     assert (status.pid, status.progress) == (os.getpid(), 17)

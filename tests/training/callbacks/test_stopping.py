@@ -258,7 +258,7 @@ def test_any_checkpoint_can_be_exported_afterwards(tiny_model_dir: Path, tmp_pat
         result = raylm.export(tmp_path, asked)
         assert (result.step, result.adapter_dir) == (step, None)
         assert _loss(Path(result.export_dir), HELD_OUT) == pytest.approx(scores[step], rel=1e-4)
-    with pytest.raises(CheckpointError, match=r"has no checkpoint of step 77\. Steps with a checkpoint: 1, 2"):
+    with pytest.raises(CheckpointError, match=r"has no checkpoint for step 77\. Steps with a checkpoint: 1, 2"):
         raylm.export(tmp_path, 77)
 
 
@@ -311,7 +311,7 @@ def test_a_trial_that_is_asked_to_stop_keeps_the_report_of_its_current_step(
 @pytest.mark.parametrize(
     ("variables", "limit", "warns"),
     [
-        ({"RAY_JOB_STOP_WAIT_TIME_S": "3"}, "unless a second signal ends the process", False),
+        ({"RAY_JOB_STOP_WAIT_TIME_S": "3"}, "unless a second signal kills the process", False),
         ({"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}"}, "kills the job after 3 s", True),
         ({"RAY_JOB_CONFIG_JSON_ENV_VAR": "{}", "RAY_JOB_STOP_WAIT_TIME_S": "600"}, "kills the job after 600 s", False),
     ],

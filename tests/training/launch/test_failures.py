@@ -55,7 +55,7 @@ def test_a_restart_helps_after_lost_processes_and_connections() -> None:
 def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     full = explain_error(OSError(errno.ENOSPC, "No space left on device"), job, where="rank 1 on b")
     assert isinstance(full, RunDirError)
-    assert "rank 1 on b: [Errno 28] No space left on device. Free space" in str(full)
+    assert "rank 1 on b: [Errno 28] No space left on device. Free up disk space" in str(full)
     missing = explain_error(ModuleNotFoundError("No module named 'peft'"), job, where="rank 1 on b")
     assert isinstance(missing, ClusterError)
     assert "No module named 'peft'. Install the same packages on all nodes" in str(missing)

@@ -145,7 +145,7 @@ def test_a_reward_model_does_not_wait_for_a_gpu_that_the_cluster_lacks() -> None
 
 def test_more_workers_than_the_cluster_has() -> None:
     with pytest.raises(
-        ClusterError, match="4 workers of 1 CPU and one CPU for the data need 5 CPUs, the cluster has 4"
+        ClusterError, match="4 workers of 1 CPU and one CPU for data loading need 5 CPUs, but the cluster has 4"
     ):
         plan_resources(_config(num_workers=4), [Node({"CPU": 4.0})])
     with pytest.raises(ClusterError, match="2 workers need 2 GPUs, but the cluster has 1"):
@@ -225,7 +225,7 @@ def test_variables_that_only_the_driver_has_are_named(other_node: RunDir, monkey
     monkeypatch.setenv("AWS_SESSION_TOKEN", "secret")
     storage = "s3://data/a?endpoint_override=127.0.0.1:9&scheme=http"
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "run.storage_path": storage})
-    problem = rf"{socket.gethostname()}: s3://data/a/\S+: cannot be written: .* driver has: AWS_SESSION_TOKEN\."
+    problem = rf"{socket.gethostname()}: s3://data/a/\S+: cannot be written: .* only on the driver: AWS_SESSION_TOKEN\."
     with pytest.raises(ClusterError, match=problem):
         check_cluster(config, other_node, Resources())
 

@@ -33,7 +33,7 @@ def test_the_message_of_torchs_cuda_allocator() -> None:
     assert error is not None
     assert str(error).startswith(
         "rank 1 on node-2: out of GPU memory while training: 4.64 GiB more needed, 3.64 GiB of 94.97 GiB free. "
-        "Settings that need less: training.micro_batch_size=1, training.gradient_checkpointing=true, "
+        "Settings that save memory: training.micro_batch_size=1, training.gradient_checkpointing=true, "
         "training.gradient_checkpointing=offload (continue with training.resume=auto); in a new run, "
         "data.max_seq_len below 4096, "
     )

@@ -47,7 +47,7 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
         callback.after_controller_state_update(None, InitializingState())
     assert [event["phase"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
     (tmp_path / STOP_FILE).touch()
-    with pytest.raises(ClusterError, match="was asked to stop while it waited for 1 worker"):
+    with pytest.raises(ClusterError, match="was asked to stop while waiting for 1 worker"):
         callback.after_controller_state_update(None, InitializingState())
     timeout.waiting_since -= config.cluster.start_timeout_s
     with pytest.raises(ClusterError, match=r"no free resources for 1 worker .+ within 1800 s\. See `ray status`"):
@@ -78,4 +78,4 @@ def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
     assert done.returncode != 0
     assert "cannot use the GPU of this worker" in done.stderr.splitlines()[-1], done.stderr[-3000:]
     assert "Or set cluster.use_gpu=false" in done.stderr
-    assert "start again" not in done.stderr
+    assert "are restarting" not in done.stderr

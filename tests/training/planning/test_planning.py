@@ -353,7 +353,7 @@ def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) ->
         make_plan(memory_gib=-1)
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "other").touch()
-    with pytest.raises(RunDirError, match="not a run directory"):
+    with pytest.raises(RunDirError, match="not a raylm run directory"):
         make_plan()
 
 
@@ -428,7 +428,7 @@ def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) ->
     automatic = ["training.global_batch_size=auto", "training.num_epochs=auto"]
     plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
     assert plan.steps == 240
-    assert "a step has about 2 examples (batch size 2)" in str(plan)
+    assert "each with about 2 examples (batch size 2)" in str(plan)
     assert "auto            training.global_batch_size=2 training.num_epochs=3 data.packing=false" in format_plan(plan)
 
 

@@ -29,8 +29,8 @@ def test_running_out_of_memory_names_the_fields_that_help() -> None:
     settings = {"model.path": "m", "data.train": "d", "data.max_seq_len": 512, "training.method": "lora"}
     config = load_config(TrainConfig, settings)
     error = str(explain_memory(RuntimeError("CUDA out of memory"), config, phase="training", where="rank 0"))
-    assert adapt_for_page(error).endswith("need less: “Max sequence length” below 512, “Method” = qlora.")
-    assert adapt_for_api(error).endswith("need less: max_seq_len below 512, recipe=qlora.")
+    assert adapt_for_page(error).endswith("save memory: “Max sequence length” below 512, “Method” = qlora.")
+    assert adapt_for_api(error).endswith("save memory: max_seq_len below 512, recipe=qlora.")
 
 
 def test_the_only_way_to_trust_a_run_stays() -> None:
