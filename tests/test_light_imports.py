@@ -75,7 +75,7 @@ OUTPUTS = [
     ("output=answers.txt", "answers.txt: does not end with .jsonl"),
     ("output=absent/answers.jsonl", "its folder does not exist"),
     ("output=/proc/answers.jsonl", "/proc/answers.jsonl: cannot be written"),
-    ("data=absent.json", "absent.json: there is no such file or folder. Check the setting data.\n"),
+    ("data=absent.json", "absent.json: there is no such file or folder. Check the data setting.\n"),
 ]
 
 

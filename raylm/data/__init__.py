@@ -1,8 +1,8 @@
-"""Converts dataset files to batches of tokens.
+"""Turns dataset files into batches of tokens.
 
-A row passes through the subpackages in this order: sources (read), formats (parse), templates (render), tokenization,
-batching. pipeline.py runs the first four on Ray Data.
+A row passes through the subpackages in order: sources (read), formats (parse), templates (render), tokenization and
+batching. pipeline.py runs the first four on Ray Data, and schema.py defines their shared types.
 
-schema.py has the types that they share, and prompts.py converts rows to prompts for inference and online RL.
-duplicates finds near duplicates. The other modules implement `raylm data` and the data estimate of `raylm plan`.
+prompts.py turns rows into prompts for inference and online RL, and duplicates/ finds near duplicates. The other modules
+implement `raylm data` and the data estimate in `raylm plan`.
 """

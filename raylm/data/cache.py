@@ -1,8 +1,7 @@
-"""Files that raylm can make again, in a folder or in object storage: tokens, copies of rows, lists of pieces, and
-reference log-probabilities.
+"""Caches tokens, row copies, piece lists and reference log-probabilities in a folder or in object storage.
 
-A file is complete or absent, because it is renamed or uploaded in one operation. It ends with a checksum of its name
-and content, so a damaged file is never used. The cache has no manifest, and several runs can write to it at once.
+Writes are atomic, and each file ends with a checksum of its name and content, so a damaged file is never used. There is
+no manifest, so several runs can write at once. raylm can rebuild anything in the cache.
 """
 
 import hashlib
@@ -34,12 +33,12 @@ _CHECKSUM_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class Cache:
-    """A folder of the cache.
+    """One folder in the cache.
 
     root: a folder, or a URI such as s3://bucket/prefix.
-    key: name of the folder in `root`.
+    key: the folder's name within `root`.
 
-    It has only these names and opens the file system for each call, because Arrow's objects may contain credentials.
+    The file system is reopened on every call rather than stored, because Arrow's objects may contain credentials.
     """
 
     root: str
@@ -70,8 +69,8 @@ class Cache:
         return sorted(entry.base_name for entry in entries if entry.is_file and not entry.base_name.startswith("."))
 
     def read(self, name: str) -> bytes | None:
-        """Returns the content of a file. None if it is absent, and after a warning if it is unreadable or damaged.
-        Deletes a damaged file."""
+        """Returns a file's content, or None if it's missing, unreadable or damaged. The last two log a warning, and a
+        damaged file is deleted."""
         filesystem, folder = self._open()
         try:
             with filesystem.open_input_stream(f"{folder}/{name}", compression=None) as stream:
@@ -79,11 +78,11 @@ class Cache:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
-            logger.warning("%s/%s: cannot be read, so it is made again: %s", self.where, name, error)
+            logger.warning("%s/%s: cannot be read, so it will be rebuilt: %s", self.where, name, error)
             return None
         content: bytes = stored[:-_CHECKSUM_BYTES]
         if stored[-_CHECKSUM_BYTES:] != _compute_checksum(name, content):
-            logger.warning("%s/%s: is damaged, so it is made again", self.where, name)
+            logger.warning("%s/%s: is damaged, so it will be rebuilt", self.where, name)
             with suppress(OSError):
                 filesystem.delete_file(f"{folder}/{name}")
             return None
@@ -108,7 +107,7 @@ class Cache:
 
 
 def resolve_cache_root(setting: bool | str) -> str | None:
-    """Returns the folder of the cache, or None if it is disabled. setting: the value of `data.cache`."""
+    """Returns the cache folder, or None if caching is disabled. setting: the value of `data.cache`."""
     if setting is False:
         return None
     default = os.environ.get(FOLDER_VARIABLE) or DEFAULT_FOLDER
@@ -117,7 +116,7 @@ def resolve_cache_root(setting: bool | str) -> str | None:
 
 
 def compute_key(*parts: object) -> str:
-    """Returns a name for the file that some values determine. parts: JSON values, or values with a stable `str`."""
+    """Returns a file name derived from `parts`, which must be JSON values or have a stable `str`."""
     return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:40]
 
 

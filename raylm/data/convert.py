@@ -18,7 +18,7 @@ from raylm.utils.urls import hide_secrets
 
 
 def convert_dataset(config: DataConfig, target: Path) -> int:
-    """Writes all rows of data.train to `target`, conversations in OpenAI's format. The file is complete or absent.
+    """Atomically writes all of data.train to `target`, with conversations in OpenAI's format.
 
     Returns the number of rows. Raises DataError for malformed rows, unsupported ones, and unused content.
     """

@@ -1,7 +1,7 @@
-"""Determines the number and lengths of the sequences of a dataset before a run, without Ray.
+"""Estimates a dataset's sequence count and lengths before a run, without Ray.
 
-They come from the first window if it is small or in the cache, which is exact for data of one window. Otherwise, they
-come from the first rows of each file, which assumes that the other rows are similar.
+It uses the first window if that is small or cached, which is exact when there's only one window. Otherwise, it
+extrapolates from the first rows of each file.
 """
 
 import tempfile
@@ -29,10 +29,10 @@ from raylm.data.tokenization.window_reader import WindowReader, open_dataset
 from raylm.utils.filesystem import WEB_SCHEMES, get_scheme
 
 SAMPLE_ROWS = 512
-"""Number of rows per file that an estimate reads. With more than 32 files, it is lower."""
+"""Number of rows sampled per file. Reduced when there are more than 32 files."""
 
 MAX_SEQUENCES = 2**20
-"""Maximum number of rows in the table of an estimate."""
+"""Maximum number of sequences in an estimate's table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class DatasetEstimate:
 
     @property
     def num_examples(self) -> int:
-        """Estimated number of sequences, if a conversation's turns count as one."""
+        """Estimated number of sequences, counting a conversation's turns as one."""
         return round(int(np.count_nonzero(self.table.unit_lengths)) * self.scale)
 
     @property

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerFast
 
 Span = tuple[str, bool]
-"""A part of a text, and whether its tokens carry loss."""
+"""A stretch of text, and whether its tokens count toward the loss."""
 
 _MAX_PENDING = 32
 """Number of tokens after which a replacement character is regarded as a character of the text."""
@@ -26,12 +26,11 @@ _MAX_PENDING = 32
 
 @dataclass(frozen=True, slots=True)
 class PreviewRow:
-    """A sequence that training uses, or the problem for which a row is rejected. A preference pair gives two: the
-    chosen and the rejected completion.
+    """A training sequence, or the reason its row was rejected. A preference pair yields two: chosen and rejected.
 
     where: file and position of the row.
     tokens: (id, text, whether it carries loss). If a character consists of several tokens, the last one has its text.
-    Of repeated control tokens, such as those of an image, the first one has the text of all.
+    In a run of repeated control tokens, such as image tokens, the first holds all the text.
     omitted: parts of the row that are not trained.
     """
 
@@ -42,8 +41,7 @@ class PreviewRow:
 
 
 def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
-    """Yields the sequences of the first `count` rows of data.train, as they are before truncation. Raises DataError and
-    ModelError."""
+    """Yields the untruncated sequences for the first `count` rows of data.train. Raises DataError and ModelError."""
     limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
     files = list_files(config.train)
@@ -72,7 +70,7 @@ def mark_trained(texts: Iterable[str], loss_mask: Iterable[bool]) -> str:
 
 
 def join_spans(texts: Iterable[str], loss_mask: Iterable[bool]) -> list[Span]:
-    """Joins neighboring tokens that all carry loss, or all do not. texts: the text of each token."""
+    """Merges adjacent tokens that have the same loss flag. texts: each token's text."""
     groups = groupby(zip(texts, loss_mask, strict=True), key=lambda token: token[1])
     return [("".join(text for text, _ in group), bool(has_loss)) for has_loss, group in groups]
 
@@ -83,8 +81,7 @@ def format_spans(spans: Iterable[Span]) -> str:
 
 
 def decode_tokens(tokenizer: "PreTrainedTokenizerFast", ids: Sequence[int]) -> Iterator[str]:
-    """Yields the text of each token. Together they are the text of the sequence, except that repeated control tokens
-    are abbreviated."""
+    """Yields each token's text. Joined, they reproduce the sequence, with repeated control tokens abbreviated."""
     control_ids = {number for number, token in tokenizer.added_tokens_decoder.items() if token.special}
     for token, group in groupby(zip(ids, _split_text(tokenizer, ids), strict=True), key=lambda pair: pair[0]):
         texts = [text for _, text in group]

@@ -1,6 +1,6 @@
 """Converts dataset rows to prompts: a conversation up to the assistant turn to generate, or a text to continue.
 
-Rows can have any format of data/formats/parse.py. The completion, which SFT needs, can be missing.
+Every format in data/formats/parse.py works. Unlike in SFT, the completion is optional.
 """
 
 import logging
@@ -72,7 +72,7 @@ class PromptParser:
     use: PromptUse = field(default_factory=PromptUse)
 
     def load(self, text: str) -> dict[str, Any]:
-        """Returns the row in a JSON text, with the keys of its format. See `as_row_problem` for its errors."""
+        """Loads a row from JSON and maps it to its format's keys. See `as_row_problem` for errors."""
         return rename_columns(load_json(text), self.columns)
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
@@ -129,11 +129,11 @@ class PromptParser:
             if key not in self.columns or key not in PROMPT_SOURCE_KEYS:
                 continue
             if key == "prompt" or not self.use.uses(key, has_content=True):
-                raise LayoutProblem(f"has {key} in `columns`, but its other columns have a format without {key}.")
+                raise LayoutProblem(f"has {key} in `columns`, but its other columns match a format without {key}.")
 
 
 def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
-    """Warns if the prompts in the first rows of a local dataset lack the content of a column."""
+    """Warns if the prompts leave out a content column, judging by a local dataset's first rows."""
     for file in select_first_local_files(files):
         counter = ContentCounter(file, use)
         for raw in islice(read_rows(file.path, file.options), NUM_FIRST_ROWS):

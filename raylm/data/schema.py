@@ -1,4 +1,4 @@
-"""Types of dataset rows, and checks of their parts.
+"""Types and validation for dataset rows.
 
 Rows are passed as JSON text to the worker that renders them. Columnar storage would give nested values (tool schemas,
 content parts) the same keys in all rows, which changes the output of a template.
@@ -16,7 +16,7 @@ from pydantic import JsonValue
 from raylm.errors import RaylmError
 
 IGNORE_INDEX = -100
-"""Label of positions without loss, as in PyTorch."""
+"""The label for positions that the loss ignores, as in PyTorch."""
 
 logger = logging.getLogger(__name__)
 
@@ -29,16 +29,16 @@ ROLE_ALIASES = {
     "tool_response": "tool",
     "function_call": "tool_call",
 }
-"""Role names in datasets of other tools. `tool_call` is a separate turn in which the assistant calls a tool. `function`
-is a tool result if it has a name, otherwise a call."""
+"""Role names used by other tools' datasets. `tool_call` is a separate turn in which the assistant calls a tool.
+`function` is a tool result if it has a name, and otherwise a call."""
 
 _TEXT_KEYS = ("role", "content", "from", "value", "name", "reasoning", "reasoning_content", "thinking")
 IMAGE_MARK = "\ufdd0"
-"""Position of an image in the content of a message. Unicode reserves this character for internal use."""
+"""Marks an image's position in a message. Unicode reserves this character for internal use."""
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
 MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
-"""Supported keys of messages. Others are ignored and counted."""
+"""Supported message keys. Any others are counted and ignored."""
 BLANK = "blank"
 """Reason for skipping a blank row of plain text. Such rows separate paragraphs, so they are not bad rows."""
 _LIKELY_ROLES = {
@@ -50,13 +50,13 @@ _LIKELY_ROLES = {
 """Role -> pattern of the unknown role names that probably mean it."""
 
 IMAGE_PART_KEYS = ("image", "image_url", "path", "url", "value")
-"""Keys under which a content part may have its image."""
+"""Keys that can hold a content part's image."""
 _PART_TYPES = ("text", "image", "image_url", "reasoning", "thinking", "tool_call")
 _PLAIN_ROLES = {*ROLES, *(alias for alias, role in ROLE_ALIASES.items() if role in ROLES)}
 
 
 Tool = dict[str, Any] | str
-"""Description of a tool: a JSON schema in OpenAI's format, or a text."""
+"""A tool definition: a JSON schema in OpenAI's format, or plain text."""
 
 
 class Message(TypedDict, total=False):
@@ -87,7 +87,7 @@ class Conversation(TypedDict, total=False):
 
 
 class RowProblem(Exception):
-    """Reason why a row cannot be used. Callers count it, or convert it to a DataError with file and position."""
+    """Why a row can't be used. Callers either count it or turn it into a DataError with the file and position."""
 
     reason = "malformed"
     """Name under which these rows are counted."""
@@ -106,7 +106,7 @@ class RowProblem(Exception):
 
 
 class LayoutProblem(RowProblem):
-    """A row whose columns do not fit a format. data/sources/advice.py adds the `columns` that do."""
+    """A row whose columns don't match a format. data/sources/advice.py suggests a `columns` mapping."""
 
 
 class UnusedRow(RowProblem):
@@ -119,9 +119,9 @@ class UnusedRow(RowProblem):
 
 
 def as_row_problem(error: Exception) -> RowProblem:
-    """Converts an exception to the problem of a row, so that only this row is rejected.
+    """Converts an exception to a RowProblem, so that only the offending row is rejected.
 
-    Raises RaylmError and MemoryError again, because they do not concern a single row.
+    Re-raises RaylmError and MemoryError, which aren't specific to one row.
     """
     if isinstance(error, RaylmError | MemoryError):
         raise error
@@ -136,7 +136,7 @@ def as_row_problem(error: Exception) -> RowProblem:
 
 
 def as_utf8(text: str) -> str:
-    """Returns the text with unpaired surrogates as escapes, because neither Arrow nor terminals accept them."""
+    """Escapes unpaired surrogates, which neither Arrow nor terminals accept."""
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -164,7 +164,7 @@ def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> 
         if not messages or messages[0]["role"] != "system":
             conversation["messages"] = [{"role": "system", "content": system}, *messages]
         elif messages[0]["content"] != system:
-            raise RowProblem("has a system prompt and a system message.", "Join them in the system message.")
+            raise RowProblem("has a system prompt and a system message.", "Merge them into the system message.")
     if tools := parse_tools(instance.get("tools")) or parse_tools(instance.get("functions"), "functions"):
         conversation["tools"] = tools
     if options := parse_if_json(instance.get("chat_template_kwargs")):
@@ -189,7 +189,7 @@ def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
 
 
 def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]:
-    """Parses messages with the keys of OpenAI (`role`, `content`) or ShareGPT (`from`, `value`). Raises RowProblem.
+    """Parses OpenAI-style (`role`, `content`) or ShareGPT-style (`from`, `value`) messages. Raises RowProblem.
 
     Some datasets have a turn for each of several parallel tool calls. They become one assistant turn, because the model
     would otherwise learn to end its turn after the first call.
@@ -317,7 +317,7 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
         result["tool_calls"] = _parse_tool_calls(calls or [], where) + _parse_tool_calls(parts.calls, where)
     reasoning = message.get("reasoning") or message.get("reasoning_content") or message.get("thinking")
     if reasoning and parts.reasoning and reasoning != parts.reasoning:
-        raise RowProblem(f"{where} has reasoning in a key and in a content part.", "Join them in one of these.")
+        raise RowProblem(f"{where} has reasoning in both a key and a content part.", "Merge them into one.")
     reasoning = reasoning or parts.reasoning
     if reasoning:
         result["reasoning"] = check_text(reasoning, f"{where}: reasoning")
@@ -388,7 +388,7 @@ def _parse_content(value: JsonValue, where: str) -> _MessageContent:
     for part in value:
         kind = part.get("type") if isinstance(part, dict) else describe_type(part)
         if not isinstance(part, dict) or not isinstance(kind, str) or kind not in _PART_TYPES:
-            raise RowProblem(f"{where} has a content part of type {kind!r}; supported are {', '.join(_PART_TYPES)}.")
+            raise RowProblem(f"{where} has a content part of type {kind!r}; supported types: {', '.join(_PART_TYPES)}.")
         payload = next((part[key] for key in (kind, "text", "value") if part.get(key) is not None), None)
         if kind == "text":
             content.text += check_text(payload, f"{where}: a part's text")
@@ -409,8 +409,8 @@ def _get_image_reference(part: Mapping[str, Any]) -> str | None:
 
 
 def parse_image_reference(value: JsonValue) -> str:
-    """Returns the path or URL of an image. value: the same as text, or an object that has it, such as
-    the value of an image column in a Parquet file. Raises RowProblem."""
+    """Returns an image's path or URL. value: a string, or an object that holds one, such as a cell in a Parquet image
+    column. Raises RowProblem."""
     if isinstance(value, dict):
         value = value.get("bytes") or value.get("path") or value.get("url")
     if not isinstance(value, str) or not value:

@@ -1,4 +1,4 @@
-"""Statistics of a dataset as training would use it: tokens, padding, the longest rows, and duplicates."""
+"""Computes dataset statistics as training would see them: tokens, padding, the longest rows and duplicates."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -37,10 +37,9 @@ def compute_data_stats(
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
 ) -> dict[str, Any]:
-    """Tokenizes data.train in this process, before data.eval_ratio applies. Returns DataReport.summary and further
-    statistics.
+    """Tokenizes data.train in this process, ignoring data.eval_ratio. Returns DataReport.summary plus these keys:
 
-    percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100 %, also of rows that are too long.
+    percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100%, including rows that are too long.
     padding: unused fraction of the packed sequences of an epoch.
     longest: (position, tokens).
     duplicates: number of rows with the tokens of an earlier row.
@@ -51,7 +50,7 @@ def compute_data_stats(
 
     is_online: whether the rows are prompts of online training, whose rewards may use other columns.
     tasks: name -> the questions that are searched for in the training rows, or the error of reading them.
-    address: `cluster.address`. Near duplicates of large data are searched with Ray Data.
+    address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
     Raises DataError and ModelError.
     """
     files = list_files(config.train)
@@ -136,7 +135,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
     rejected = "".join(f", {count} {reason}" for reason, count in stats["rejected"].items())
     lines = [f"rows         {stats['rows']:,}: {stats['used']:,} used{rejected}"]
     if percentiles := stats["percentiles"]:
-        upper_percentiles = f"90 % of the rows have at most {percentiles['90%']:,}, 99 % at most {percentiles['99%']:,}"
+        upper_percentiles = f"90% of rows have at most {percentiles['90%']:,}, 99% at most {percentiles['99%']:,}"
         lines.append(f"length       {percentiles['0%']:,} to {percentiles['100%']:,} tokens; {upper_percentiles}")
     if stats["used"]:
         lines += [
@@ -160,7 +159,7 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
         lines += ["", f"{name}: {describe_count(summary['count'], summary['rows'], original, summary['problem'])}"]
         lines += [line for example in summary["examples"] for line in DuplicateExample(**example).format_lines()]
     if problems := stats["rejected_examples"]:
-        lines += ["", "unused rows (and the first with each problem)"]
+        lines += ["", "unused rows (first example of each problem)"]
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]
         if other_problems := problems[_NUM_PROBLEMS:]:
             lines.append(f"  {sum(count for count, _, _ in other_problems):,} x  {len(other_problems)} other problems")

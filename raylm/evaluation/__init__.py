@@ -1,1 +1,1 @@
-"""Evaluation of models: benchmark tasks, losses on datasets, an LLM judge, and paired comparisons of two models."""
+"""Evaluates models with benchmark tasks, dataset losses, an LLM judge and paired comparisons."""

@@ -1,7 +1,7 @@
-"""Requests to a server with OpenAI's API: a judge, or a model to evaluate.
+"""A client for OpenAI-compatible servers, used for judges and for served models under evaluation.
 
-An error that concerns one request becomes the result of its row, as with a local model. Any other error stops the
-command. The password and the query of a URL are sent, but they are in no message and no file.
+An error specific to one request is recorded as that row's result, as with a local model. Any other error stops the
+command. A URL's password and query are sent to the server but never appear in messages or files.
 """
 
 import base64
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 BATCH_ROWS = 16
 """Rows that are sent and stored at once."""
 NUM_REQUESTS = 8
-"""Requests that are in flight at the same time."""
+"""Number of concurrent requests."""
 _TOO_LONG = re.compile(
     r"context[ _](length|window|size)|maximum model length|too long|too many tokens|input token count", re.IGNORECASE
 )
@@ -39,7 +39,7 @@ _MIN_SECRET_CHARS = 5
 
 
 class RowRefused(Exception):
-    """A server has refused one request. kind: `too_long` or `refused`."""
+    """The server rejected one request. kind: `too_long` or `refused`."""
 
     def __init__(self, kind: str, problem: str) -> None:
         super().__init__(kind, problem)
@@ -53,7 +53,7 @@ class ApiClient:
         """Raises ConfigError for an invalid URL.
 
         api_key_env: environment variable with the API key.
-        options_setting: name of the setting with the parameters of the requests, for messages.
+        options_setting: the setting that holds the request parameters, for messages.
         """
         import openai
 
@@ -86,8 +86,8 @@ class ApiClient:
 
     @functools.cached_property
     def is_vllm(self) -> bool:
-        """Whether the server says that it is vLLM. Other servers may refuse vLLM's parameters. Raises ServingError if
-        it cannot be reached, or cannot tell now."""
+        """Whether the server identifies itself as vLLM. Other servers may reject vLLM's parameters. Raises ServingError
+        if it's unreachable or temporarily can't answer."""
         import openai
 
         try:
@@ -104,7 +104,7 @@ class ApiClient:
     ) -> "CompletionChoice | Choice":
         """Returns the first choice of a completion, or of a chat completion if the prompt is a list of messages.
 
-        options: parameters of the request, also those that only some servers know. None omits a parameter.
+        options: request parameters, including server-specific ones. None omits a parameter.
         Raises RowRefused, and ServingError for errors that do not depend on the prompt.
         """
         import openai
@@ -126,7 +126,7 @@ class ApiClient:
         if not choices or getattr(choices[0], content_field, None) is None:
             raise ServingError(self.url, "its response has no completion.", "Check the URL, which usually ends in /v1.")
         if choices[0].finish_reason in ("content_filter", "abort", "error"):
-            raise RowRefused("refused", f"the server has stopped the completion: {choices[0].finish_reason}.")
+            raise RowRefused("refused", f"the server stopped the completion: {choices[0].finish_reason}.")
         return choices[0]
 
     def post(self, route: str, body: Mapping[str, Any], options: Mapping[str, Any], *, field: str) -> Any:
@@ -169,10 +169,10 @@ class ApiClient:
                 result_log.add_lines(start, lines, len(rows))
 
     def check_refusals(self, lines: Sequence[Line]) -> None:
-        """Raises ServingError if the server has refused all these rows, which shows that the rows are not the cause."""
+        """Raises ServingError if the server rejected all of these rows, a sign that the rows aren't at fault."""
         if all(line.get("error_kind") == "refused" for line in lines):
             remedy = f"Check the model and the settings, such as {self._options_setting}."
-            raise ServingError(self.url, f"refuses all of the first rows: {lines[0]['error']}", remedy)
+            raise ServingError(self.url, f"rejected all of the first rows: {lines[0]['error']}", remedy)
 
     def _request_models(self) -> list["Model"]:
         try:
@@ -185,7 +185,7 @@ class ApiClient:
         status = getattr(error, "status_code", None)
         if status not in (400, 413, 422):
             return None
-        problem = f"the server refuses it ({self._format_reason(error)})."
+        problem = f"the server rejected it ({self._format_reason(error)})."
         if status == 413 or _TOO_LONG.search(f"{error.code} {problem}"):
             return RowRefused("too_long", problem)
         if _get_error_message(error):
@@ -195,23 +195,23 @@ class ApiClient:
     def _explain_error(self, error: "APIError", url: str | None = None) -> ServingError:
         status = getattr(error, "status_code", None)
         if status is None:
-            problem = "does not respond"
+            problem = "is not responding"
             remedy = "Check the URL, and that the server is running."
         elif status in (401, 403):
-            problem = "refuses the API key"
+            problem = "rejected the API key"
             remedy = f"Set the environment variable {self._api_key_env}, or name another one with api_key_env."
         elif status in (404, 405, 501):
             problem = "has no such model or route"
-            remedy = "Check the name of the model, and the URL, which usually ends in /v1. "
-            remedy += "An embedding model or a reward model cannot generate text."
+            remedy = "Check the model name and the URL, which usually ends in /v1. "
+            remedy += "Embedding and reward models cannot generate text."
         elif status == 429:
-            problem = "limits the requests"
+            problem = "is rate limiting requests"
             remedy = "Raise the rate limit or the quota, and run the same command again."
         elif status >= 500:
-            problem = "has failed"
-            remedy = "Read the log of the server, and run the same command again."
+            problem = "returned a server error"
+            remedy = "Check the server's log, and run the same command again."
         else:
-            problem = "refuses the request"
+            problem = "rejected the request"
             remedy = f"Check {self._options_setting}, and run the same command again."
         return ServingError(url or self.url, f"{problem} ({self._format_reason(error)}).", remedy)
 
@@ -226,13 +226,13 @@ class ApiClient:
 
 
 def is_server_url(model: str) -> bool:
-    """Returns whether a model is the URL of a server."""
+    """Returns whether a model is given as a server URL."""
     return model.lower().startswith(("http://", "https://"))
 
 
 def strip_url_secrets(model: str) -> str:
-    """Returns a URL without its user, password and query, and other models unchanged. Raises ConfigError for an
-    invalid URL, without showing it."""
+    """Strips the user, password and query from a URL. Other model names pass through. Raises ConfigError for an invalid
+    URL, without echoing it."""
     if not is_server_url(model):
         return model
     try:
@@ -242,12 +242,12 @@ def strip_url_secrets(model: str) -> str:
         is_valid = False
     if not is_valid:
         remedy = "Write http://HOST:PORT/v1#NAME. In a password, write # as %23, / as %2F and ? as %3F."
-        raise ConfigError("the URL of the server", "is not valid.", remedy)
+        raise ConfigError("server URL", "is not valid.", remedy)
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="").geturl()
 
 
 def check_request_options(options: Mapping[str, Any], setting: str) -> None:
-    """Raises ConfigError for parameters of requests that raylm sets itself, and for secrets."""
+    """Raises ConfigError for secrets and for request parameters that raylm sets itself."""
     check_no_secrets(options, setting)
     for key in [*options, *(options.get("extra_body") or ())]:
         if key in _RESERVED_OPTIONS:

@@ -1,4 +1,4 @@
-"""Runs generated code in a sandbox: a process with limits, and with the isolation that the system allows.
+"""Runs generated code in a sandbox: a resource-limited process with as much isolation as the system allows.
 
 A program is the generated code together with the tests of its task. It succeeds only if its last line has run
 (code_runner.py). An exit code would not show this, because `exit()` before the tests gives 0. The generated code and
@@ -55,18 +55,18 @@ ISOLATIONS = (
         "use the network, and read the environment variables of your processes"
     ),
 )
-"""The strongest first."""
+"""Strongest first."""
 
 
 def execute_program(program: str) -> bool:
-    """Returns whether a Python program reaches the end of its last line within the limits. Raises ConfigError if no
-    program can run on this system."""
+    """Returns whether a Python program runs through its last line within the limits. Raises ConfigError if this system
+    can't run any program."""
     return _run(program, select_isolation())
 
 
 def check_program(program: str) -> None:
-    """Raises ValueError if a program reports its success by exiting, which counts as a failure. Does not run it, and
-    accepts a program with a syntax error."""
+    """Raises ValueError if a program signals success by exiting, which would count as a failure. This check is static
+    and ignores syntax errors."""
     try:
         with warnings.catch_warnings(action="ignore"):  # such as invalid escapes
             tree = ast.parse(program)
@@ -105,7 +105,7 @@ def select_isolation() -> Isolation:
             level = logging.INFO if isolation.is_read_only else logging.WARNING
             logger.log(level, "Generated code %s (docs/evaluation.md).", isolation.description)
             return isolation
-    problem = f"{sys.executable} cannot run a program with limits and without environment variables."
+    problem = f"{sys.executable} cannot run a program with resource limits and no environment variables."
     raise ConfigError("allow_code", problem, "Use Linux, and a Python that does not need LD_LIBRARY_PATH.")
 
 

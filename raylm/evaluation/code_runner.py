@@ -2,7 +2,7 @@
 
 Standard input has a random token and then the program. The token is written to the file descriptor PIPE after the last
 line of the program. Until then it is only on the stack of the interpreter, which Python's introspection does not show.
-This file imports nothing of raylm.
+This file imports nothing from raylm.
 """
 
 import os
@@ -23,7 +23,7 @@ _CLONE_NEWUSER = 0x10000000
 
 
 def main() -> None:
-    """Limits this process, runs the program, and reports if it has reached its end."""
+    """Applies the limits, runs the program and reports whether it finished."""
     pipe = int(sys.argv[1])
     seconds = int(sys.argv[2])
     if sys.argv[3:]:

@@ -1,9 +1,9 @@
-"""The results of an evaluation without the rows that nearly repeat a training row, which flatter a model.
+"""Recomputes evaluation results without near duplicates of training rows, which can inflate a score.
 
-These results are only reported, because different questions about one document also look like near duplicates.
+These results are informational, because different questions about one document also look like near duplicates.
 
-The near duplicates of a run are stored next to its results, so `--compare` needs neither the run nor its data. Each
-entry has the digest of the results that it belongs to.
+A run's near duplicates are stored next to its results, so `--compare` needs neither the run nor its data. Each entry
+records the digest of the results it belongs to.
 """
 
 import hashlib
@@ -29,9 +29,9 @@ DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 class DuplicateReport:
     """The near duplicates in an evaluation, and its results without them.
 
-    rows: task -> model -> the rows that nearly repeat one of its training rows. It has only models that are runs.
-    results: of the tasks that have near duplicates of either model, on their other rows.
-    too_few: task -> number of its other rows, if they are too few for a result.
+    rows: task -> model -> the rows that nearly repeat one of its training rows. Only training runs are listed.
+    results: results on the remaining rows, for tasks where either model has near duplicates.
+    too_few: task -> number of remaining rows, if too few for a result.
     """
 
     rows: DuplicatesByTask
@@ -53,7 +53,7 @@ class DuplicateReport:
         }
 
     def format_notes(self, *, with_examples: bool = False) -> list[str]:
-        """Returns a sentence for each task and run, and for each task with too few other rows."""
+        """Returns a note for each task and run, and for each task with too few rows left."""
         lines = []
         for task, models in self.rows.items():
             for model, duplicates in models.items():
@@ -76,10 +76,10 @@ _JSON = TypeAdapter(dict[str, _StoredDuplicates])
 
 
 def store_near_duplicates(run: RunDir, folder: Path, tasks: Mapping[str, EvaluatedRows], address: str | None) -> None:
-    """Searches the training rows of a run for the rows of tasks, unless this was done for the same results.
+    """Searches a run's training data for each task's rows, unless these results were already checked.
 
-    folder: has the results of the run's model.
-    address: of the Ray cluster, which only large data need.
+    folder: holds the results for the run's model.
+    address: the Ray cluster, used only for large datasets.
     """
     stored = _read_stored(folder)
     pending = {name: task for name, task in tasks.items() if name not in stored or stored[name].duplicates.problem}
@@ -107,7 +107,7 @@ def collect_trained_ids(rows: DuplicatesByTask) -> dict[str, set[int]]:
 def summarize_without_duplicates(
     rows: DuplicatesByTask, models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
 ) -> DuplicateReport:
-    """Returns the near duplicates, and the results on the other rows. results: those with the near duplicates."""
+    """Returns the near duplicates and the results without them. results: the unfiltered results."""
     too_few = {}
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}

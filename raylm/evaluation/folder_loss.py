@@ -1,6 +1,6 @@
-"""The loss of a model folder as `raylm evaluate` computes it, for commands that write models.
+"""Measures a model folder's loss the way `raylm evaluate` does, for commands that write models.
 
-It runs on the CPU with memory-mapped files: of the decoder blocks, only one layer at a time needs memory.
+It runs on the CPU with memory-mapped files, so only one decoder layer needs to be in memory at a time.
 """
 
 import itertools
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 MAX_CHARACTERS = 100_000
-"""Approximate size of the rows that are scored, which limits the time."""
+"""Roughly how much text is scored, to keep the check quick."""
 _MIN_ROWS = 8
 
 

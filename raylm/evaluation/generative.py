@@ -1,4 +1,4 @@
-"""Generative tasks, such as GSM8K: the model generates a completion, from which the answer is extracted.
+"""Runs generative tasks such as GSM8K, where the answer is extracted from the model's completion.
 
 The completions come from vLLM (inference/generate.py) or from a server (served_model.py).
 """
@@ -36,7 +36,7 @@ _UNSCORED = {
 }
 """The `error_kind` of the results without a reward."""
 REWARD_ERRORS = (_UNSCORED[Status.FAILED], _UNSCORED[Status.DIVERGED])
-"""Kinds of errors after which the next evaluation scores the completions again."""
+"""Error kinds that make the next evaluation rescore the completions."""
 
 
 def run_generative_task(
@@ -44,9 +44,9 @@ def run_generative_task(
 ) -> list[Line]:
     """Generates and grades a completion for each question, and returns the results.
 
-    folder: folder for the completions, from which a killed evaluation resumes.
-    Raises DataError if no completion was generated, and if none contains an answer, because this is a wrong declaration
-    and not a bad model.
+    folder: stores the completions, so that an interrupted evaluation can resume.
+    Raises DataError if nothing was generated or no completion contains an answer, which points to a faulty task
+    definition rather than a bad model.
     """
     folder.mkdir(exist_ok=True)
     rows = _build_prompt_rows(questions)
@@ -67,7 +67,7 @@ def run_generative_task(
         )
     lines = [grade_completion(task, question, completions[question.id]) for question in questions]
     if all(line.get("answer") is None for line in lines):
-        problem = f"no completion matches the pattern of the task {name}."
+        problem = f"no completion matches the pattern for task {name}."
         raise DataError(str(output), problem, "Read the completions, then change pattern, prompt or max_tokens.")
     return lines
 
@@ -80,8 +80,8 @@ def check_server_supports_task(
 
 
 def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
-    """Raises ConfigError for reward functions that cannot be loaded or need arguments that they would not get, and
-    ModelError for models that are not reward models. Returns the columns that the functions get.
+    """Validates a task's rewards and returns the columns they receive. Raises ConfigError if a function can't be loaded
+    or needs unavailable arguments, and ModelError if a model isn't a reward model.
 
     row: arguments of the reward functions for one question, as in `Question.row`.
     has_server: whether a server generates the completions.
@@ -89,7 +89,7 @@ def check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) ->
     from raylm.rollouts.rewards import check_reward_arguments, check_rewards, find_prompt_use
 
     rollout_config = RolloutConfig(rewards=rewards)
-    unavailable = {"trainer_state": "only a training has it"}
+    unavailable = {"trainer_state": "it exists only during training"}
     if has_server:
         unavailable["completion_ids"] = "a server returns no token ids"
     try:

@@ -1,4 +1,4 @@
-"""Tasks of lm-evaluation-harness: `tasks=[lm_eval:mmlu]`, or `data: lm_eval:mmlu` in a YAML file.
+"""Runs lm-evaluation-harness tasks: `tasks=[lm_eval:mmlu]`, or `data: lm_eval:mmlu` in a YAML file.
 
 lm-eval reads the data, writes the prompts, and says which answers are correct. raylm scores the choices or generates
 the completions, as for its own tasks.
@@ -28,12 +28,12 @@ _ACCURACIES = re.compile("(.*_)?(acc|acc_norm|accuracy|em|exact_match)")
 def read_task(
     name: str, task: TaskConfig, folder: str | None, limit: int | None
 ) -> tuple[TaskConfig, list[SourceFile], list[Question]]:
-    """Returns the complete declaration of a task, its files and its questions. Tasks of lm-eval have no files.
+    """Returns a task's full definition, files and questions. lm-eval tasks have no files.
 
     folder: `task_data`. Raises RaylmError if a row does not fit, or if lm-eval cannot load its task.
     """
     if not task.data.path.startswith(HARNESS):
-        files = list_files([task.data], f"data of the task {name}")
+        files = list_files([task.data], f"the data for task {name}")
         return task, files, read_questions(name, task, files, limit)
     members = _load_harness_tasks(name, task.data.path.removeprefix(HARNESS), folder)
     kinds = {(member.OUTPUT_TYPE, str(member.config.generation_kwargs)) for member in members}
@@ -86,7 +86,7 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
             break
     else:
         raise ConfigError(
-            f"task {name}", "is not a task of lm-evaluation-harness.", suggest_name(task, manager.all_tasks)
+            f"task {name}", "is not an lm-evaluation-harness task.", suggest_name(task, manager.all_tasks)
         )
     local_data = Path(folder or "", task).absolute()
     dataset_options: dict[str, str | None] = {}
@@ -147,7 +147,7 @@ def _exclude_questions(name: str, task: "ConfigurableTask") -> None:
     task.test_docs = lambda: questions
     rows = questions if examples.process_docs is config.process_docs else list(task.fewshot_docs())
     if len(rows) != len(questions):
-        problem = f"{task.task_name} selects other rows of one split as examples, which could show the answer."
+        problem = f"{task.task_name} draws few-shot examples from the evaluated split, which could leak the answer."
         raise ConfigError(f"task {name}", problem, "Set num_fewshot: 0.")
     if config.num_fewshot >= len(rows):
         problem = f"{task.task_name} has only {format_count(len(rows) - 1, 'row')} for examples."

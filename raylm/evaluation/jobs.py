@@ -1,4 +1,4 @@
-"""Reads the tasks and datasets of an evaluation, before any model is loaded."""
+"""Reads an evaluation's tasks and datasets before any model is loaded."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -52,7 +52,7 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     jobs = []
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         if task.code and not config.allow_code:
-            problem = f"{name} runs code that the model has generated."
+            problem = f"{name} runs model-generated code."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
         task, files, questions = read_task(name, task, config.task_data, config.limit)
         if task.code:
@@ -66,7 +66,7 @@ def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
     jobs = []
     num_files = 0
     for source in config.data:
-        files = list_files([source], "the setting data")
+        files = list_files([source], "the data setting")
         if config.rewards:
             source_rows = read_source_rows(files, config.limit)
             dataset_questions = build_dataset_questions(config, files, source_rows)
@@ -98,13 +98,13 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
     names = [job.name for job in jobs]
     for name in names:
         if names.count(name) > 1:
-            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set `name` of a dataset.")
+            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set a dataset's `name`.")
 
 
 def digest_rows(job: Job, folders: Sequence[str]) -> dict[int, str]:
     """Returns a digest of each row by its id. Two results are compared only if they have the same digest.
 
-    folders: those with the models' tokenizers. A pretokenized row is identified by the tokens that its ids stand for.
+    folders: the models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
     Raises DataError if they differ between the models.
     """
     if not job.source_rows:

@@ -71,11 +71,11 @@ _POSITIVE = re.compile(r"\b(?i:better|best|winner|verdict)\b")
 class JudgeResult(ReadableResult):
     """Result of `raylm judge`.
 
-    output: path of the file with the verdicts.
+    output: path to the verdicts file.
     wins, ties, losses: number of pairs in which the new completion is better, equally good, or worse.
     p_value: p-value of a sign test that ignores ties.
     failed: number of pairs without a completion or a verdict.
-    unused: these pairs, with the reasons.
+    unused: the failed pairs, with the reasons.
     check: whether the new completions are not worse, as for `--fail-if worse`.
 
     Example:
@@ -101,17 +101,17 @@ class JudgeResult(ReadableResult):
 
 
 def run_judge(config: JudgeConfig) -> JudgeResult:
-    """Judges all pairs, or those that a killed call has left. Raises RaylmError."""
+    """Judges all pairs, resuming if an earlier call was interrupted. Raises RaylmError."""
     check_request_options(config.options, "options")
     if not is_server_url(config.url):
         raise ConfigError("url", "does not begin with http:// or https://.", "Write http://HOST:PORT/v1.")
     client = ApiClient(config.url, config.api_key_env, "options")
-    files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the files of completions")
+    files = list_files([SourceConfig(path=path) for path in (config.old, config.new)], "the completion files")
     old, new = ([json.loads(row.raw.text or "{}") for row in read_source_rows([file], None)] for file in files)
     if [_format_turns(line, with_assistant=False) for line in old] != [
         _format_turns(line, with_assistant=False) for line in new
     ]:
-        raise DataError(config.new, f"has other prompts than {config.old}.", "Run both models on the same data.")
+        raise DataError(config.new, f"has different prompts from {config.old}.", "Run both models on the same data.")
     pairs = [{"id": index, **_build_pair(*lines)} for index, lines in enumerate(zip(old, new, strict=True))]
     fingerprint = fingerprint_inference(BaseConfig(), [client.url], files)
     fingerprint["settings"] |= config.model_dump(include={"model", "criteria", "options"})
@@ -138,7 +138,7 @@ def _summarize(output: str, lines: Sequence[Line]) -> JudgeResult:
     num_by_order = sum(line.get("follows_order", False) and line["old"] != line["new"] for line in lines)
     if verdict == "within noise" and num_by_order > num_judged / 2:
         verdict = "cannot tell"
-        doubts.append(f"the judge chose between the completions of {format_count(num_by_order, 'pair')} by their order")
+        doubts.append(f"the judge chose by position in {format_count(num_by_order, 'pair')}")
     if num_failed:
         doubts.append(f"no verdict for {format_count(num_failed, 'pair')}")
     failures = []
@@ -187,12 +187,12 @@ def _judge_pair(client: ApiClient, config: JudgeConfig, pair: Line) -> Line:
     texts = [choice.message.content or "" for choice in choices]
     line = {**pair, "reasons": texts}
     if any(choice.finish_reason == "length" for choice in choices):
-        return {**line, "error": "the reply of the judge is truncated.", "error_kind": "no verdict"}
+        return {**line, "error": "the judge's reply is truncated.", "error_kind": "no verdict"}
     first, second = (_read_points(split_reasoning(text).answer) for text in texts)
     if first is None or second is None:
         return {
             **line,
-            "error": "the reply of the judge does not end with its only verdict.",
+            "error": "the judge's reply does not end with a single verdict.",
             "error_kind": "no verdict",
         }
     if first == second:

@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CHUNK_TOKENS = 512
-"""Number of scored tokens whose logits exist at the same time."""
+"""Number of tokens whose logits are in memory at once."""
 
 
 class LocalScorer(LoglikelihoodScorer):
-    """Computes log-likelihoods with a transformers model."""
+    """Computes log-likelihoods with a Transformers model."""
 
     def __init__(self, config: EvaluateConfig, files: Sequence[SourceFile], *, needs_gpu: bool = False) -> None:
         """files: files of all datasets. needs_gpu: whether Ray has reserved a GPU for this process."""
@@ -76,7 +76,7 @@ class LocalScorer(LoglikelihoodScorer):
             module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         except torch.OutOfMemoryError:
             remedy = "Serve it on several GPUs (raylm serve MODEL engine.tensor_parallel_size=N) and evaluate the URL."
-            raise ModelError(folder, "does not fit in the free memory of one GPU.", remedy) from None
+            raise ModelError(folder, "does not fit in one GPU's free memory.", remedy) from None
         self.use_module(module, module, precision, self._device)
 
     def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool) -> None:
@@ -137,7 +137,7 @@ class LocalScorer(LoglikelihoodScorer):
 
 
 def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
-    """Returns the precision for scoring a model. With `auto`, it is not one that would round its training away."""
+    """Returns the precision to score a model in. `auto` avoids rounding away the fine-tuning updates."""
     from raylm.utils.device import resolve_precision
 
     precision = resolve_precision(setting, device)

@@ -1,4 +1,4 @@
-"""Log-likelihoods of the choices of questions, and of the assistant turns in dataset rows.
+"""Computes log-likelihoods for multiple-choice answers and for the assistant turns in dataset rows.
 
 This module decides which tokens are scored, so they are the same wherever the model runs: in this process
 (local_scorer.py) or behind a server (server_scorer.py).
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from raylm.data.tokenization.source import TokenizerSource
 
 SHOWN_CHARS = 300
-"""Length of the beginning of a dataset row in its result."""
+"""Number of leading characters from a row to include in its result."""
 _BRANCH_ROOM = 0.25
 """A pass may be this much larger than the longest sequence, so that a long question fits with all its choices."""
 
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """Log-likelihood of the scored tokens of a sequence, in nats. is_greedy: each of them is the most likely one."""
+    """Log-likelihood of a sequence's scored tokens, in nats. is_greedy: every token was the model's top choice."""
 
     log_likelihood: float
     is_greedy: bool
@@ -54,7 +54,7 @@ class LoglikelihoodScorer(ABC):
         return self.score_questions(task, rows) if task else self.score_rows(rows)
 
     def score_rows(self, rows: Sequence[SourceRow]) -> list[Line]:
-        """Scores the assistant turns of dataset rows, with the tokens and labels of training."""
+        """Scores the assistant turns in dataset rows, using the same tokens and labels as training."""
         import pyarrow as pa
 
         from raylm.data.sources.raw_tables import build_raw_table

@@ -1,4 +1,4 @@
-"""The page of an evaluation: report.html, and report.json, from which `raylm ui` shows the same."""
+"""Writes the evaluation report as report.html, and as report.json for the web UI."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,7 +28,7 @@ class ShownAnswers:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationReport:
-    """All that the page shows, so it needs no other folder, whose results a later evaluation may replace.
+    """Everything the report shows. It's self-contained, since a later evaluation may overwrite other folders.
 
     models: their names, the new model last.
     table: see `build_results_table`.
@@ -51,7 +51,7 @@ _JSON = TypeAdapter(EvaluationReport)
 def write_evaluation_report(
     folder: Path, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
 ) -> Path:
-    """Writes report.json and report.html with the table and the answers. Returns the path of the page."""
+    """Writes the table and answers to report.json and report.html, and returns the HTML file's path."""
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
         models=list(models),
@@ -66,11 +66,11 @@ def write_evaluation_report(
 
 
 def read_evaluation_report(folder: Path) -> EvaluationReport:
-    """Returns the report in the folder of a model's results. Raises DataError."""
+    """Reads the report from a model's results folder. Raises DataError."""
     try:
         return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
     except (OSError, ValidationError):
-        raise DataError(str(folder), "has no report of `raylm evaluate`.", "Run the evaluation again.") from None
+        raise DataError(str(folder), "has no `raylm evaluate` report.", "Run the evaluation again.") from None
 
 
 def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:

@@ -1,4 +1,4 @@
-"""Results of evaluations: reads them from files, compares two models, and shows both in a table."""
+"""Reads evaluation results, compares two models and formats the results table."""
 
 import json
 import math
@@ -39,13 +39,13 @@ _LINE_CHARS = 100
 
 @dataclass(frozen=True, slots=True)
 class TaskResult:
-    """A metric of a task for one or two models.
+    """One metric on one task, for one or two models.
 
     rows: number of rows behind the scores. All models have scored them.
     skipped: number of rows that a model has not scored.
     notes: model -> problem -> number of rows, such as those that are too long.
     scores: model -> value, the new model last.
-    chance: accuracy without reading the questions.
+    chance: the accuracy of guessing.
     difference: new minus old; None for one model.
     verdict: better, worse, within noise, or cannot tell; empty for one model.
     problem: why the two scores can't be compared; empty if they can.
@@ -69,10 +69,10 @@ class TaskResult:
 
 
 def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[Line]]:
-    """Returns the results of a model. tasks: default: all in the folder. Raises DataError."""
+    """Returns a model's results. tasks: defaults to every task in the folder. Raises DataError."""
     files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"))
     if not files:
-        raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder that `raylm evaluate` has written.")
+        raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder written by `raylm evaluate`.")
     return {file.name.removesuffix(".jsonl"): _read_lines(file) for file in files}
 
 
@@ -90,7 +90,7 @@ def _read_lines(file: Path) -> list[Line]:
                 line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
             lines.append(line)
         except (ValueError, AttributeError, TypeError):
-            raise DataError(f"{file}: line {number}", "is not a result of `raylm evaluate`.") from None
+            raise DataError(f"{file}: line {number}", "is not a `raylm evaluate` result.") from None
     return lines
 
 
@@ -117,7 +117,7 @@ def summarize_results(
 
 
 def find_unused(models: Mapping[str, Results]) -> Unused:
-    """Returns the rows that a model could not score, or that only the other model has, also of whole tasks."""
+    """Returns the rows that a model couldn't score or that only the other model has, including entire tasks."""
     unused: Unused = {}
     for task in dict.fromkeys(task for results in models.values() for task in results):
         ids = dict.fromkeys(line["id"] for results in models.values() for line in results.get(task, ()))
@@ -145,7 +145,7 @@ def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Seque
 
 
 def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
-    """Returns the result of `--fail-if worse`. Rows that were not compared could hide that the new model is worse."""
+    """Returns the outcome of `--fail-if worse`. Rows that weren't compared could hide a regression."""
     failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
     doubts = [f"{task}: not all rows were compared" for task in unused]
     if len(results[0].scores) == 1:
@@ -171,7 +171,7 @@ def _summarize_task(
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
     if not common:
         errors = (str(line["error"]) for lines in models.values() for line in lines if "error" in line)
-        reason = next(errors, "the models have no row in common.")
+        reason = next(errors, "the models have no rows in common.")
         raise DataError(f"task {task}", f"no row could be scored: {reason}")
     unseen = [row for row in common if row not in trained_ids]
     ids = unseen or common
@@ -180,10 +180,10 @@ def _summarize_task(
     new = aligned[-1]
     if not _have_same(old, new, "question", "row_digest"):
         remedy = "Evaluate both models on the same data. Pretokenized rows also need the same tokenizer."
-        raise DataError(f"task {task}", "has different questions in both results.", remedy)
+        raise DataError(f"task {task}", "has different questions in the two results.", remedy)
     names = _select_metrics(old, new, metrics)
     if not names:
-        raise DataError(f"task {task}", "has no metric in common in both results.", "Evaluate both models again.")
+        raise DataError(f"task {task}", "has no metric common to both results.", "Evaluate both models again.")
     results = []
     for name in names:
         metric = METRICS[name]
@@ -225,7 +225,7 @@ def _find_problem(metric: str, old: Sequence[Line], new: Sequence[Line]) -> str:
     if not _have_same(old, new, "loss_on") or any(line.get("loss_on") == "all" for line in new):
         return "the two losses may cover different text. Evaluate both models with loss_on=assistant"
     if METRICS[metric].size == "tokens":
-        return f"{metric} of different tokens is not comparable, but nll_per_byte is"
+        return f"{metric} is not comparable across different tokens, but nll_per_byte is"
     return ""
 
 
@@ -290,7 +290,7 @@ def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
     """Returns the cells of a table with a row for each task and metric. The first row has the headings."""
     names = list(results[0].scores)
     is_comparison = len(names) > 1
-    last = ["difference", "95 % interval", "verdict"] if is_comparison else ["95 % interval", "chance"]
+    last = ["difference", "95% interval", "verdict"] if is_comparison else ["95% interval", "chance"]
     rows = [["task", "metric", "rows", *names, *last]]
     for result in results:
         scores = [format_metric(result.metric, score.value) for score in result.scores.values()]
@@ -317,17 +317,17 @@ def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
 def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats the value of a metric. sign: `+` to show the sign of positive values too."""
     if METRICS[metric].is_accuracy:
-        return f"{value:{sign}.1%}".replace("%", " %")
+        return f"{value:{sign}.1%}"
     return f"{value:{sign}.4g}"
 
 
 def format_results(results: Sequence[TaskResult], unused: Unused) -> str:
-    """Returns the table for a terminal, and lines about rows that were not complete or not used."""
+    """Formats the table for a terminal, with notes on incomplete and unused rows."""
     return "\n".join([*align_columns(build_results_table(results)), *format_notes(results, unused)])
 
 
 def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
-    """Returns sentences about rows that were not complete or not used, and about missing verdicts."""
+    """Returns notes on incomplete rows, unused rows and missing verdicts."""
     lines = []
     for task, notes in {result.task: result.notes for result in results}.items():
         for model, counts in notes.items():
@@ -342,7 +342,7 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
 
 
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
-    """Returns the answers of the models side by side for each task, those with the largest change first.
+    """Returns the models' answers side by side for each task, largest changes first.
 
     An answer is a choice, a completion, or the part of it that a pattern extracts. Choices are listed only if they have
     changed, after the generative tasks.
@@ -374,9 +374,9 @@ def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, s
 
 
 def format_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> list[str]:
-    """Returns lines for a terminal with the first answers of the first task that has some."""
+    """Formats the first few answers for a terminal, from the first task that has any."""
     for task, rows in answers.items():
-        lines = [f"\nanswers to {task}, the largest changes first:"]
+        lines = [f"\nanswers to {task}, largest changes first:"]
         for row in rows[:_PRINTED_ROWS]:
             lines += ["", *align_columns([[key, _shorten(text)] for key, text in row.items() if text])]
         return [*lines, ""]

@@ -115,8 +115,8 @@ class EvaluationResult(ReadableResult):
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":
-        """One row for each model and each row of a task, read from `folders`. The columns are `model`, `task`, `id` and
-        the results of the row, such as `correct`, `nats`, `reward` or `error`."""
+        """Per-example results for every model and task, read from `folders`. The columns are `model`, `task`, `id` and
+        result fields such as `correct`, `nats`, `reward` or `error`."""
         import pandas as pd
 
         tasks = list(dict.fromkeys(result.task for result in self.results))
@@ -151,18 +151,17 @@ class _PendingJob:
 
 
 def check_evaluation(config: EvaluateConfig) -> None:
-    """Raises RaylmError for an unknown task, or a wrong file or local model. Reads no rows."""
+    """Raises RaylmError for an unknown task, or an invalid file or local model. Reads no rows."""
     load_tasks(config.tasks, config.suite, config.task_data)
     for source in config.data:
-        list_files([source], "the setting data")
+        list_files([source], "the data setting")
     for model in filter(None, (config.against, config.model)):
         if not is_server_url(model):
             _check_local_model(config, find_exported_model(model), [])
 
 
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
-    """Scores the models, or reads their results if they are complete. Raises RaylmError, if possible before a model is
-    loaded."""
+    """Scores the models, reusing complete results. Raises RaylmError, before loading a model where possible."""
     has_explicit_template = "template" in config.model_fields_set
     config = add_default_data(config)
     jobs = read_task_jobs(config)
@@ -183,7 +182,7 @@ def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
         raise ConfigError(
             "against",
             f"{' and '.join(map(strip_url_secrets, models))} would write to the same folder, {next(iter(names))}.",
-            "Evaluate them with different values of output, then compare the folders with --compare.",
+            "Evaluate them with different output settings, then compare the folders with --compare.",
         )
     for model in models:
         if is_server_url(model):
@@ -226,7 +225,7 @@ def compare_folders(
     """Compares results without loading a model, and writes the HTML report into the last folder. Raises DataError.
 
     folders: model -> its folder, the new model last.
-    uses_near_duplicates: whether the near duplicates that are stored in the folders count.
+    uses_near_duplicates: whether to use the near duplicates stored in the folders.
     """
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}

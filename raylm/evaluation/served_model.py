@@ -1,4 +1,4 @@
-"""Evaluates a model behind a server with OpenAI's API: checks the settings, and requests the completions."""
+"""Evaluates a model behind an OpenAI-compatible server: checks the settings and requests completions."""
 
 import json
 import logging
@@ -42,7 +42,7 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
     if not any(is_server):
         for name in _SERVER_SETTINGS:
             if name in changed:
-                raise ConfigError(name, "applies only to the URL of a server.", "Remove it.")
+                raise ConfigError(name, "applies only when evaluating a server URL.", "Remove it.")
         return
     check_request_options(config.request_options, "request_options")
     unused = dict.fromkeys(_LOCAL_SETTINGS, "a server")
@@ -56,8 +56,8 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
 
 
 def add_model_name(model: str, api_key_env: str) -> str:
-    """Adds the name of the model to the URL of a server that has only one. Returns other models and URLs
-    unchanged. Raises ConfigError if the server has several models, and ServingError if it does not respond."""
+    """Appends the model name to a single-model server's URL. Other models and URLs pass through. Raises ConfigError if
+    the server has several models, and ServingError if it doesn't respond."""
     if not is_server_url(model) or "#" in strip_url_secrets(model):
         return model
     client = ApiClient(model, api_key_env)
@@ -69,7 +69,7 @@ def add_model_name(model: str, api_key_env: str) -> str:
 
 
 def send_trial_request(config: EvaluateConfig, url: str, task: TaskConfig, rows: Sequence[Line]) -> None:
-    """Sends the first question of a task, and further ones if the server refuses it.
+    """Sends a task's first question, and tries more if the server rejects it.
 
     rows: as for `generate_with_server`.
     Raises ServingError if the server does not support the task.
@@ -106,7 +106,7 @@ def generate_with_server(
         "chat_template_kwargs": config.chat_template_kwargs,
         **options,
     }
-    # The server may have another model at this URL now, also after an interruption.
+    # The server may have another model at this URL now, including after an interruption.
     fingerprint = {"settings": settings, "input": {"questions": repr(rows)}, "unknown": [name]}
     with ResultLog(output, fingerprint, overwrite=overwrite or not config.resume) as result_log:
         if not result_log.is_finished:

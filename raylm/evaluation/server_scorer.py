@@ -35,14 +35,14 @@ _TRIAL_CHAT = [
     {"role": "assistant", "content": "Hello"},
     {"role": "user", "content": "Why?"},
 ]
-_SET_TOKENIZER = "Set tokenizer to the run directory, folder or hub id of the served model. Its weights aren't needed."
+_SET_TOKENIZER = "Set tokenizer to the served model's run directory, folder or Hub ID. Its weights aren't needed."
 
 
 @dataclass(frozen=True, slots=True)
 class ServedModel:
-    """A model or adapter of a vLLM server.
+    """A model or adapter on a vLLM server.
 
-    tokenizer_folder: folder or hub id that should have its tokenizer and chat template.
+    tokenizer_folder: folder or Hub ID that should have its tokenizer and chat template.
     max_model_len: the server's limit for the prompt and the completion together, in tokens.
     """
 
@@ -137,8 +137,8 @@ class ServerScorer(LoglikelihoodScorer):
     def _read_likelihood(self, sequence: TokenSequence, positions: Sequence[Any]) -> Likelihood:
         """positions: for each token but the first, token id -> `logprob` and `rank`, for it and the likeliest token."""
         if len(positions) != len(sequence.input_ids):
-            problem = "returns no log-probabilities for the tokens of a prompt."
-            raise ServingError(self._url, problem, "Use the server's own URL, not that of a proxy that drops them.")
+            problem = "returns no log-probabilities for prompt tokens."
+            raise ServingError(self._url, problem, "Use the server's own URL, not a proxy that drops them.")
         lowest = -math.log(2 * len(self._tokenizer))  # a uniform distribution, over a vocabulary that may be padded
         entries = []
         for index in np.flatnonzero(sequence.loss_mask[1:]) + 1:
@@ -200,7 +200,7 @@ def _post(client: ApiClient, config: EvaluateConfig, route: str, body: dict[str,
 
 
 def _find_loaded_folder(client: ApiClient, name: str) -> str:
-    """Returns the folder or hub id from which the server has loaded a model. Raises ConfigError if it isn't here."""
+    """Returns the folder or Hub ID from which the server has loaded a model. Raises ConfigError if it isn't here."""
     roots = {card.id: getattr(card, "root", None) for card in client.list_models() if not getattr(card, "parent", None)}
     root = roots.get(name)
     if not root:  # the files of its base model would lack the adapter's own template and system prompt
@@ -210,5 +210,5 @@ def _find_loaded_folder(client: ApiClient, name: str) -> str:
     try:
         return resolve_model_folder(root, needs_weights=False)
     except ModelError:
-        problem = f"{client.url} has loaded {name} from {root}, which is not a model on this machine."
+        problem = f"{client.url} loaded {name} from {root}, which is not a model on this machine."
         raise ConfigError("tokenizer", problem, _SET_TOKENIZER) from None

@@ -44,7 +44,7 @@ def get_row_settings(data_config: DataConfig) -> dict[str, Any]:
 
 
 def locate_model_files(model: str, served: Mapping[str, ServedModel]) -> str | None:
-    """Returns the folder or hub id with a model's tokenizer, or None for a server that isn't in `served`."""
+    """Returns the folder or Hub ID with a model's tokenizer, or None for a server that isn't in `served`."""
     if model in served:
         return served[model].tokenizer_folder
     return None if is_server_url(model) else resolve_model_folder(find_exported_model(model))

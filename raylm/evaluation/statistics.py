@@ -1,4 +1,4 @@
-"""Metrics of result rows, their confidence intervals, and the paired comparison of two models.
+"""Computes metrics, confidence intervals and paired comparisons between two models.
 
 Both models answer the same questions, so the difference is measured for each question. Comparing two separate scores
 would ignore that most questions are easy or difficult for both models, and would miss small improvements.
@@ -15,9 +15,9 @@ import numpy as np
 Line = Mapping[str, Any]
 
 Z = 1.959964
-"""Quantile of the normal distribution for the 95% intervals of accuracies."""
+"""The normal quantile for 95% confidence intervals on accuracy."""
 SIGNIFICANCE = 0.05
-"""Differences with a smaller p-value are better or worse, others are within noise."""
+"""A difference with a p-value below this counts as better or worse. Anything else is within noise."""
 MIN_ROWS = 10
 """Minimum number of rows for the verdict `within noise`. Fewer rows get an exact test."""
 
@@ -58,7 +58,7 @@ METRICS = {
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """A value with its 95 % confidence interval."""
+    """A value with its 95% confidence interval."""
 
     value: float
     low: float
@@ -67,8 +67,8 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Difference(Estimate):
-    """The difference between two models, as new - old. p_value: probability of a difference of at least this size if
-    both models were equally good."""
+    """The difference between two models (new - old). p_value: the probability of a difference at least this large if
+    the models were equally good."""
 
     p_value: float
 
@@ -121,7 +121,7 @@ def compute_mcnemar_p_value(gained: int, lost: int) -> float:
 
 
 def correct_p_values(p_values: Sequence[float]) -> list[float]:
-    """Returns p-values that account for the number of comparisons (Holm's method)."""
+    """Adjusts p-values for multiple comparisons with Holm's method."""
     corrected = [0.0] * len(p_values)
     largest = 0.0
     for rank, index in enumerate(sorted(range(len(p_values)), key=lambda index: p_values[index])):
@@ -131,8 +131,8 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
 
 
 def compute_chance_accuracy(lines: Sequence[Line]) -> float | None:
-    """Returns the accuracy without reading the questions: of random answers or, if all questions have the same choices,
-    of the best one of them. None for rows without choices."""
+    """Returns the accuracy of guessing: at random or, if all questions have the same choices, by always picking the
+    most common answer. None for rows without choices."""
     sizes = [len(line.get("choices", ())) for line in lines]
     if min(sizes, default=0) < 2:
         return None

@@ -1,4 +1,4 @@
-"""Tasks: their declarations, and the questions in their files.
+"""Loads task definitions and reads their questions.
 
 All questions are rendered before a model is loaded, so a missing file or field is reported immediately.
 """
@@ -41,7 +41,7 @@ Prompt = str | list[dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A question of a task.
+    """One question in a task.
 
     prompts, completions: for each choice, the prompt and the text after it whose log-likelihood is scored. A question
         of a generative task has one prompt and no completions.
@@ -63,7 +63,7 @@ class Question:
 
     @property
     def text(self) -> str:
-        """The question as results show it."""
+        """The question as shown in results."""
         prompt = self.prompts[0]
         if isinstance(prompt, str):
             return prompt
@@ -71,7 +71,7 @@ class Question:
 
     @property
     def digest(self) -> str:
-        """A hash of what is asked and of the correct answer."""
+        """A hash of the question and its correct answer."""
         return compute_key(self.prompts, self.completions, self.choices, self.expected, self.row)
 
 
@@ -84,12 +84,12 @@ def build_messages(prompt: Prompt, system: str | None) -> list[dict[str, Any]]:
 
 
 def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | None = None) -> dict[str, TaskConfig]:
-    """Returns the declarations of tasks.
+    """Returns task definitions.
 
-    names: names of raylm's tasks, and YAML files with others, whose data files are relative to the YAML file.
-    suite: name of a group of tasks.
-    folder: the setting `task_data`.
-    Raises ConfigError, and DataError for a task without a file in the folder. Such tasks of a suite are skipped.
+    names: built-in task names, or YAML files of custom tasks. Data paths are relative to the YAML file.
+    suite: the name of a task group.
+    folder: the `task_data` setting.
+    Raises ConfigError, and DataError if a task has no file in the folder. A suite skips such tasks instead.
     """
     shipped = _load_shipped_tasks()
     tasks: dict[str, TaskConfig] = {}
@@ -109,7 +109,7 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
         elif name in shipped.tasks:
             tasks[name] = _use_local_file(name, shipped.tasks[name], folder)
         else:
-            remedy = f"{suggest_name(name, shipped.tasks)} Your own tasks are declared in a YAML file."
+            remedy = f"{suggest_name(name, shipped.tasks)} Define custom tasks in a YAML file."
             raise ConfigError(f"tasks={name}", "is not a task.", remedy)
     for name in shipped.suites[suite] if suite else ():
         try:
@@ -184,8 +184,8 @@ def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[Sou
 
 
 def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], limit: int | None) -> list[Question]:
-    """Returns the questions of a task. Raises DataError for the first row that does not fit the declaration, and
-    ConfigError if the declaration is invalid."""
+    """Returns a task's questions. Raises DataError at the first row that doesn't match the task definition, and
+    ConfigError if the definition is invalid."""
     render = _QuestionRenderer(name, task)
     questions = []
     for row in read_source_rows(files, limit):
@@ -196,16 +196,16 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
         except Exception as error:  # expressions can raise any error
             where = format_position(files[row.file].path, row.raw.index, row.raw.line)
             problem = f"does not fit the task {name}: {first_line(error).rstrip('.')}."
-            raise DataError(where, problem, "Fix the row, or the declaration of the task.") from None
+            raise DataError(where, problem, "Fix the row or the task definition.") from None
     return questions
 
 
 def check_tests_can_fail(name: str, questions: Sequence[Question]) -> None:
-    """Runs the first programs of a task with wrong code. Raises DataError if they all succeed, and ConfigError if
-    no program can run on this system."""
+    """Runs a task's first few tests against deliberately wrong code. Raises DataError if they all pass, and ConfigError
+    if this system can't run any program."""
     judges = [question.is_correct for question in questions[:_NUM_TRIED_PROGRAMS] if question.is_correct]
     if judges and all(any(map(is_correct, _WRONG_CODE)) for is_correct in judges):
-        problem = "its program accepts a wrong answer, because a test that fails raises no error."
+        problem = "its program accepts a wrong answer, because a failing test raises no error."
         raise DataError(f"task {name}", problem, f"{END_WITH_ASSERTION}.")
 
 

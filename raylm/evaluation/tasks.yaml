@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/tasks.json
-# Tasks of `raylm evaluate`. Prompts and choices are those of lm-evaluation-harness without examples, so that scores can
+# Built-in tasks for `raylm evaluate`. Prompts and choices match zero-shot lm-evaluation-harness, so that scores can
 # be compared.
 tasks:
   arc_easy:

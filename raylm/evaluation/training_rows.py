@@ -1,7 +1,7 @@
-"""Searches the rows that a run has trained on for the rows of an evaluation.
+"""Checks whether evaluation rows appear in a run's training data.
 
-The run has recorded the positions of its rows (runs/row_log.py), so nothing is tokenized or split again. The texts are
-read from the data files, which must still have the same content.
+Runs record their row positions (runs/row_log.py), so nothing is tokenized or split again. The text is read from the
+data files, which must be unchanged.
 """
 
 import logging
@@ -38,8 +38,8 @@ class EvaluatedRows:
 
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
-    """Returns all questions of each task of a training, whatever its `limit` is, or the error of reading them. Raises
-    RaylmError for an unknown task."""
+    """Returns all questions for each of a training run's tasks, ignoring `limit`, or the error from reading them.
+    Raises RaylmError for an unknown task."""
     rows: dict[str, list[ComparedRow] | RaylmError] = {}
     for name, task in load_tasks(config.tasks, folder=config.task_data).items():
         try:
@@ -63,7 +63,7 @@ def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
 
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
-    """Returns the rows of a dataset, without the malformed ones. files: those that the rows name."""
+    """Returns a dataset's well-formed rows. files: the files that the rows refer to."""
     converted = (read_compared_row(row.number, row.raw, files[row.file], role_map) for row in rows)
     return EvaluatedRows([row for row in converted if row])
 
@@ -71,14 +71,14 @@ def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_ma
 def search_training_rows(
     run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None
 ) -> dict[str, NearDuplicates]:
-    """Returns the rows of each task that nearly repeat a row that the run has trained on, or why this is unknown.
+    """Returns each task's near duplicates of the run's training rows, or why they couldn't be checked.
 
-    address: of the Ray cluster, which only large data need.
+    address: the Ray cluster, used only for large datasets.
     """
     try:
         stages = _list_complete_stages(run)
         config = run.find_copies(stages[-1].attempt.load_config())
-        files = list_files(config.data.train, "data.train of the run")
+        files = list_files(config.data.train, "the run's data.train")
         with open_texts(files, config.data, address=address) as texts:
             _check_unchanged(run, stages, texts)
             logger.info("%s: searching its training rows for near duplicates", run.store)
@@ -96,7 +96,7 @@ def _list_complete_stages(run: RunDir) -> list[Stage]:
     """Raises RunDirError unless the run has records of all its steps."""
     stages = list_stages(run)
     if not stages or stages[0].first_step:
-        raise RunDirError(str(run.store), "has no record of the rows of its first steps.")
+        raise RunDirError(str(run.store), "has no record of the rows used in its first steps.")
     return stages
 
 
@@ -108,7 +108,7 @@ def _check_unchanged(run: RunDir, stages: Sequence[Stage], texts: DatasetTexts) 
             if not dataset.digest or not digest.startswith(dataset.digest):
                 raise DataError(dataset.path, "has changed since the run.")
     if len(list_row_files(run)) != len(texts.files):
-        raise DataError("data.train", "had other files during the run.")
+        raise DataError("data.train", "had different files during the run.")
 
 
 def _read_trained_keys(run: RunDir) -> np.ndarray:

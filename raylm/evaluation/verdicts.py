@@ -1,6 +1,6 @@
-"""Verdicts about a difference, the result of `--fail-if worse`, and the rows that a result does not use.
+"""Decides comparison verdicts and the outcome of `--fail-if worse`, and tracks unused rows.
 
-A check passes only if the comparison could have shown that the new model is worse. Otherwise, it cannot tell.
+A check passes only if the comparison could have detected a regression. Otherwise, the outcome is `cannot tell`.
 """
 
 from collections import defaultdict
@@ -16,7 +16,7 @@ Verdict = Literal["better", "worse", "within noise", "cannot tell"]
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """Whether the new model is not worse than the old one. reasons: why the check does not pass."""
+    """Whether the new model is no worse than the old one. reasons: why the check didn't pass."""
 
     outcome: Literal["passes", "fails", "cannot tell"]
     reasons: list[str]

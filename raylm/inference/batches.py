@@ -1,4 +1,4 @@
-"""Reads dataset files in batches of rows, as fast as the engines need them, and skips rows that have results.
+"""Reads batches of rows as the engines need them, skipping rows that already have results.
 
 A batch is one JSON text in an Arrow column, so Ray Data neither splits nor merges batches.
 """
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 READ_CPUS = 0.25
-"""CPUs of a task that reads files. Engines reserve this much less, so that both fit on the engines' CPUs."""
+"""CPUs per read task. Engines reserve this much less to leave room for it."""
 _BATCH_BYTES = 8 * 2**20
 _READERS = 4
 _MAX_READ_TASKS = 256
@@ -44,7 +44,7 @@ def decode_batches(table: pa.Table) -> list[dict[str, Any]]:
 def split_into_batches(
     rows: Iterable[RawRow], file: int, done: Sequence[tuple[int, int]], batch_size: int, max_rows: int | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yields batches of consecutive unfinished rows, then one without rows that contains the file's `num_rows`.
+    """Yields batches of consecutive unfinished rows, then an empty batch with the file's `num_rows`.
 
     A batch has `file`, `start` (the position of its first row), `rows` (the fields of each RawRow) and `num_rows` (-1
     except in the last one). If a file cannot be read to its end, the last batch is missing, and the next attempt reads
@@ -86,8 +86,7 @@ def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> dict[str, Any]:
 def read_unfinished_batches(
     files: Sequence[SourceFile], result_log: ResultLog, *, batch_size: int, max_rows: int | None
 ) -> "Dataset":
-    """Returns a Ray dataset of batches (`split_into_batches`) of the unfinished rows. max_rows: limit for all files
-    together."""
+    """Returns the unfinished rows as a Ray Dataset of batches (`split_into_batches`). max_rows: total across files."""
     import ray.data
 
     unfinished_files = result_log.list_unfinished_files(range(len(files)))
@@ -142,5 +141,7 @@ def read_file_batches(
 def _read_file(file: SourceFile) -> Iterator[RawRow]:
     for row in read_rows(file.path, file.options):
         if row.unread:
-            logger.warning("%s: %s The next start reads its other rows.", format_path(file.path), row.problem)
+            logger.warning(
+                "%s: %s Run the command again to read its remaining rows.", format_path(file.path), row.problem
+            )
         yield row

@@ -20,8 +20,8 @@ from raylm.utils.filesystem import format_path
 from raylm.utils.urls import hide_secrets
 
 RULES_VERSION = 6
-"""Part of the fingerprint of all stored completions and scores. Increase it if the same settings give other results,
-for example with other prompts or another way to score."""
+"""Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
+results, such as after a change to prompts or scoring."""
 
 _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`
@@ -81,14 +81,14 @@ def fingerprint_inference(
 
 
 def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, Any]) -> list[str]:
-    """Returns the differences between two fingerprints, as short clauses. A version that only one of them knows is no
-    difference: the hub may not have responded."""
+    """Describes how two fingerprints differ, in short clauses. A version known to only one of them is ignored, since
+    the Hub may have been unreachable."""
     if previous.get("rules") != current.get("rules"):
-        return ["they come from another version of raylm, which had other rules for completions and scores"]
+        return ["they come from another version of raylm, which had different rules for completions and scores"]
     before = previous["settings"]
     now = current["settings"]
     changed = [
-        f"{key} was {_abbreviate(before.get(key))} and is {_abbreviate(now.get(key))}"
+        f"{key} was {_abbreviate(before.get(key))} and is now {_abbreviate(now.get(key))}"
         for key in sorted({*before, *now})
         if before.get(key) != now.get(key)
     ]
@@ -106,7 +106,7 @@ def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, An
                 how = "has changed"
             changed.append(f"{name} {how} in the input")
     if not changed and list(before) != list(now):
-        changed.append("the order of the input has changed")
+        changed.append("the input order has changed")
     return changed
 
 

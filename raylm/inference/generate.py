@@ -70,12 +70,12 @@ _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 class GenerateResult(ReadableResult):
     """Result of `raylm generate`.
 
-    output: path of the completions (docs/generate.md).
-    prompts: number of rows, including those of earlier attempts.
-    completion_tokens, prompt_tokens: sums over all rows.
-    failed: kind of error -> number of rows; the output has the reason of each.
-    resumed: number of rows that earlier attempts have finished.
-    tokens_per_second: throughput of this attempt, from the first request; None if it has generated nothing.
+    output: path to the completions (docs/generate.md).
+    prompts: number of rows, including earlier attempts.
+    completion_tokens, prompt_tokens: totals over all rows.
+    failed: error kind -> number of rows. The output gives each row's reason.
+    resumed: number of rows finished by earlier attempts.
+    tokens_per_second: this attempt's throughput since its first request, or None if it generated nothing.
 
     Example:
         result = raylm.generate("generate.yaml")
@@ -91,13 +91,13 @@ class GenerateResult(ReadableResult):
     tokens_per_second: float | None = None
 
     def to_dataset(self) -> "ray.data.Dataset":
-        """Returns the rows of `output` as a lazy Dataset, in the order of the input. Connects to Ray if necessary."""
+        """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
         return read_output_dataset(self.output)
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedGeneration:
-    """A generation that has passed its checks. config: with the resolved model and adapter. folder: of the model."""
+    """A validated generation job. config: has the model and adapter resolved. folder: the model folder."""
 
     config: GenerateConfig
     folder: str
@@ -105,10 +105,10 @@ class CheckedGeneration:
 
 
 def check_generation(config: GenerateConfig) -> CheckedGeneration:
-    """Makes the checks that need neither Ray nor weights. Raises RaylmError."""
+    """Runs the checks that need neither Ray nor weights. Raises RaylmError."""
     check_output(config.output)
     check_engine_keys(config.engine, RESERVED)
-    files = list_files(config.data, "the setting data", for_training=False)
+    files = list_files(config.data, "the data setting", for_training=False)
     _check_output_is_no_input(config, files)
     warn_about_unused_content(files, config.role_map, NO_REWARDS)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
@@ -127,8 +127,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
 
 
 def run_generation(config: GenerateConfig) -> GenerateResult:
-    """Generates completions for all rows of the configuration. Raises RaylmError, if possible before an engine
-    loads."""
+    """Generates completions for every input row. Raises RaylmError, before loading an engine where possible."""
     checked = check_generation(config)
     config = checked.config
     folder = checked.folder
@@ -159,10 +158,10 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
 
     output = normalize(config.output)
     if output in [normalize(file.path) for file in files]:
-        raise ConfigError("output", f"{config.output} is an input file.", "Choose another.")
+        raise ConfigError("output", f"{config.output} is an input file.", "Choose another path.")
     for source in config.data:
         if output.startswith(f"{normalize(source.path)}/"):
-            raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another.")
+            raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another path.")
 
 
 def _check_template(config: GenerateConfig, folder: str) -> None:
@@ -206,9 +205,7 @@ def _generate(config: GenerateConfig, folder: str, files: Sequence[SourceFile], 
             result_log.add(batch)
             if batch["is_cut"] and not has_warned:
                 has_warned = True
-                problem = (
-                    "Some completions end before max_tokens=%d: prompt and completion together can have only %d tokens."
-                )
+                problem = "Some completions end before max_tokens=%d: prompt plus completion is limited to %d tokens."
                 logger.warning(problem, config.max_tokens, batch["max_model_len"])
             if batch["rows"]:
                 progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from vllm import CompletionOutput, RequestOutput
 
 PROMPTS = -1
-"""File number of `config.prompts`, which are not in a file."""
+"""A stand-in file number for `config.prompts`, which don't come from a file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class GenerateStage:
 
 
 class BatchGenerator:
-    """Generates completions for batches of rows, with an engine that other threads can use too."""
+    """Generates completions for batches of rows, on an engine shared between threads."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class BatchGenerator:
             engine.check(make_sampling_params(config))
         except RequestRefusedError as error:
             where = "structured_outputs" if config.structured_outputs else "sampling"
-            raise ConfigError(where, f"vLLM refuses it: {error}") from None
+            raise ConfigError(where, f"vLLM rejected it: {error}") from None
         self._encoder = PromptEncoder(tokenizer, config.model, config.template, config.chat_template_kwargs)
         markers = find_reasoning_markers(config.template, tokenizer, config.model, config.chat_template_kwargs)
         self._completion_reader = CompletionReader(tokenizer, markers)
@@ -145,8 +145,7 @@ class BatchGenerator:
         self._tokenizer_lock = threading.Lock()
 
     def generate(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Generates the completions for a batch of `raylm.inference.batches`. Raises ModelError if the engine has
-        stopped.
+        """Generates completions for a batch from `raylm.inference.batches`. Raises ModelError if the engine died.
 
         Returns the batch with `rows` as they are written to the output, and with these keys:
 
@@ -242,11 +241,11 @@ class BatchGenerator:
         except RaylmError:
             raise
         except Exception as error:  # a template is a program, and can raise any error for a row
-            row.error = _RowError("template", f"its template fails: {type(error).__name__}: {first_line(error)}")
+            row.error = _RowError("template", f"its template failed: {type(error).__name__}: {first_line(error)}")
             return None
         limit = self._engine.max_model_len
         if len(ids) >= limit:
-            message = f"the prompt of {len(ids)} tokens leaves none for a completion: max_model_len={limit}."
+            message = f"the {len(ids)}-token prompt leaves no room for a completion: max_model_len={limit}."
             row.error = _RowError("too_long", message)
             return None
         if not ids:
@@ -263,7 +262,7 @@ class BatchGenerator:
         try:
             output = future.result()
         except RequestRefusedError as error:
-            row.error = _RowError("refused", f"vLLM refuses it: {error}")
+            row.error = _RowError("refused", f"vLLM rejected it: {error}")
             return False
         except Exception as error:
             _exit_if_broken(self._engine)

@@ -1,4 +1,4 @@
-"""Writes the output as JSON Lines, plain or gzipped, and reads it. The file is complete or absent."""
+"""Reads and atomically writes the output as JSON Lines, plain or gzipped."""
 
 import gzip
 import io
@@ -27,7 +27,7 @@ def check_output(output: str) -> None:
     """Raises RaylmError if the output cannot be written to this path or URI."""
     path = locate_output(output)
     if not path.name.endswith((".jsonl", ".jsonl.gz")):
-        raise DataError(format_path(output), "does not end with .jsonl or .jsonl.gz.", "Choose such a name.")
+        raise DataError(format_path(output), "does not end with .jsonl or .jsonl.gz.", "Change the extension.")
     if hide_secrets(output) != output:
         raise DataError(str(path), "may contain a secret.", "Remove it: credentials come from the environment.")
     if isinstance(path, RemotePath):  # ResultLog writes its state there before a model loads
@@ -41,7 +41,7 @@ def check_output(output: str) -> None:
 
 
 def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
-    """Writes rows in their order. Raises DataError if the disk is full."""
+    """Writes rows in order. Raises DataError if the disk is full."""
     partial = path.with_name(f".{path.name}.partial")  # the caller holds a lock, so no other process writes it
     try:
         with partial.open("wb") as raw:
@@ -57,7 +57,7 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
             os.fsync(written.fileno())
         partial.replace(path)
     except OSError as error:
-        raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free disk space.") from None
+        raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free up disk space.") from None
     finally:
         partial.unlink(missing_ok=True)
 

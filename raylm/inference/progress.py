@@ -1,4 +1,4 @@
-"""Logs the progress of a generation from time to time."""
+"""Logs generation progress periodically."""
 
 import logging
 import time
@@ -8,7 +8,7 @@ logger = logging.getLogger(__name__)
 
 
 class ProgressLogger:
-    """Logs the speed since the last line and the time that is left, at most once in `interval_s` seconds."""
+    """Logs recent throughput and the time remaining, at most once every `interval_s` seconds."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class ProgressLogger:
         self._start_time: float | None = None
 
     def update(self, rows: int, tokens: int, failed: int, seconds: float) -> str | None:
-        """Returns the line that it has logged, or None.
+        """Returns the line it logged, or None.
 
         rows, tokens, failed: totals so far, including earlier attempts. seconds: how long the latest batch took. The
         rates count from the first request, so they do not include the time to load the engine.

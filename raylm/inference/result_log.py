@@ -1,8 +1,8 @@
-"""Stores the results of a run until all rows are finished, so that a killed run can resume.
+"""Saves results as they arrive, so that an interrupted run can resume.
 
 They are in a folder `.NAME.raylm` next to the output. It contains `run.json` (settings, model, input) and
 `batches.jsonl`, to which each batch of results is appended as one line. When all rows are finished, they are written to
-the output in the order of the input. During this, the results need twice their disk space.
+the output in input order, which briefly takes twice the disk space.
 
 Objects can't be appended to, so for an output in object storage, the batches and the lock are in this machine's cache.
 """
@@ -90,7 +90,7 @@ class ResultLog:
         self.close()
 
     def close(self) -> None:
-        """Releases the lock of the output."""
+        """Releases the output's lock."""
         if self._log:
             with suppress(OSError):  # a full disk was reported when the batch was added
                 self._log.close()
@@ -106,14 +106,14 @@ class ResultLog:
         return ranges
 
     def list_unfinished_files(self, files: Iterable[int]) -> list[int]:
-        """Returns the input files that have unfinished rows, or may have some."""
+        """Returns the input files that may still have unfinished rows."""
         finished_rows = {
             file: sum(stop - start for start, (stop, _) in self._batch_index[file].items()) for file in files
         }
         return [file for file, rows in finished_rows.items() if rows != self._num_rows.get(file)]
 
     def add(self, batch: dict[str, Any]) -> None:
-        """Stores a batch that `BatchGenerator.generate` has returned. From then on, a killed run does not lose it.
+        """Stores a batch from `BatchGenerator.generate`, so that it survives if the run is killed.
 
         Skips a batch that Ray repeats. Raises DataError if the disk is full.
         """
@@ -128,7 +128,7 @@ class ResultLog:
             raise DataError(
                 str(self.work_dir),
                 f"cannot be written: {error.strerror}.",
-                "Free disk space, and run the same command again to resume.",
+                "Free up disk space, and run the same command again to resume.",
             ) from None
         self._index_batch(batch, offset)
 
@@ -151,7 +151,7 @@ class ResultLog:
         if missing := self.list_unfinished_files(files):
             raise RunDirError(
                 str(self.work_dir),
-                f"rows of {format_count(len(missing), 'file')} are missing.",
+                f"rows from {format_count(len(missing), 'file')} are missing.",
                 "Run the same command again.",
             )
         if isinstance(self._path, Path):
@@ -180,11 +180,11 @@ class ResultLog:
         elif changed := describe_fingerprint_changes(state["run"], self._fingerprint):
             raise RunDirError(
                 str(self._path),
-                f"has results of a different run: {'; '.join(changed[:5])}.",
+                f"has results from a different run: {'; '.join(changed[:5])}.",
                 "Set overwrite=true to replace them, or choose another output.",
             )
         elif result and (unknown := self._fingerprint.get("unknown") or state["run"].get("unknown")):
-            logger.info("%s is computed again, because %s may have changed", self._path, unknown[0])
+            logger.info("recomputing %s because %s may have changed", self._path, unknown[0])
             log.unlink(missing_ok=True)
         elif result:
             self.totals = Totals(**result)
@@ -224,7 +224,7 @@ class ResultLog:
                 self._index_batch(json.loads(line), offset)
             except ValueError:
                 logger.warning(
-                    "%s: the line at byte %d is damaged. Its rows will be computed again.", self._log.name, offset
+                    "%s: the line at byte %d is damaged. Its rows will be recomputed.", self._log.name, offset
                 )
             offset += len(line)
         return offset

@@ -1,4 +1,4 @@
-"""`raylm score`: adds the scores of a reward model to the rows of a dataset.
+"""`raylm score`: adds reward model scores to a dataset's rows.
 
 The forward pass is the same as in training: packed sequences without padding, with the score at the last token. The
 models run in Ray Data actors. Each scored batch is appended to a log, so a killed call can resume (result_log.py).
@@ -47,9 +47,9 @@ logger = logging.getLogger(__name__)
 class ScoreResult(ReadableResult):
     """Result of `raylm score`. The counts include earlier attempts.
 
-    rows, completions: number of rows, and of the completions in them that were scored.
+    rows, completions: the number of rows and the number of scored completions.
     failed: kind of error -> number of rows; the output has the error of each row.
-    resumed: number of rows that earlier attempts have scored.
+    resumed: number of rows scored by earlier attempts.
 
     Example:
         result = raylm.score("score.yaml")
@@ -63,21 +63,21 @@ class ScoreResult(ReadableResult):
     resumed: int = 0
 
     def to_dataset(self) -> "ray.data.Dataset":
-        """Returns the rows of `output` as a lazy Dataset, in the order of the input. Connects to Ray if necessary."""
+        """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
         return read_output_dataset(self.output)
 
 
 def check_scoring(config: ScoreConfig) -> None:
-    """Raises RaylmError for a wrong output, file or model. Reads no rows."""
+    """Raises RaylmError for an invalid output, file or model. Reads no rows."""
     check_output(config.output)
-    list_files(config.data, "the setting data", for_training=False)
+    list_files(config.data, "the data setting", for_training=False)
     _check_model(config.model_copy(update={"model": find_exported_model(config.model)}))
 
 
 def run_scoring(config: ScoreConfig) -> ScoreResult:
-    """Scores all rows. Raises RaylmError, if possible before a model is loaded."""
+    """Scores all rows. Raises RaylmError, before loading a model where possible."""
     check_output(config.output)
-    files = list_files(config.data, "the setting data", for_training=False)
+    files = list_files(config.data, "the data setting", for_training=False)
     config = config.model_copy(update={"model": find_exported_model(config.model)})
     folder = resolve_model_folder(config.model)
     max_seq_len = _check_model(config)
@@ -256,7 +256,7 @@ def _parse_generated_row(row: Any) -> list[ParsedRow]:
     if not texts:
         return []
     if None in texts:
-        raise RowProblem(f"has no completion: {row.get('error', 'the reason is missing')}")
+        raise RowProblem(f"has no completion: {row.get('error', 'no reason given')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
     return [

@@ -1,8 +1,8 @@
-"""The load-balancing loss of routers (Switch Transformer, arXiv:2101.03961, equations 4 to 6).
+"""The load-balancing loss for MoE routers (Switch Transformer, arXiv:2101.03961, equations 4 to 6).
 
-It is computed for each sequence and layer, and weighted by the labels of the sequence. So it is a sum like all losses,
-and does not depend on packing, gradient accumulation or the number of ranks. transformers pools all tokens of a
-micro-batch and all layers instead. The cost: this loss is stricter, because each sequence must use all experts.
+It's computed per sequence and layer, and weighted by the sequence's label count. That makes it a sum like every other
+loss, independent of packing, gradient accumulation and the number of ranks. Transformers instead pools all tokens and
+layers in a micro-batch. The tradeoff is a stricter loss, because each sequence must use all experts.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from raylm.models.experts.routers import RouterCall, find_routers
 from raylm.utils.device import copy_to_device
 
 BALANCING_METRIC = "router_aux_loss"
-"""Name of the loss without its coefficient."""
+"""Metric name for the unscaled loss."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +48,7 @@ softmax of the logits is not the probability of an expert."""
 
 
 def check_balancing(model: nn.Module, name: str) -> None:
-    """Raises ConfigError unless the loss is right for the routers of a model, which needs no weights.
+    """Raises ConfigError unless the loss supports the model's routers. No weights are needed.
 
     name: name of the model, for messages.
     """
@@ -59,18 +59,18 @@ def check_balancing(model: nn.Module, name: str) -> None:
     if unsupported := classes - _SOFTMAX_ROUTERS.keys():
         raise ConfigError(
             "loss.router_aux_loss_coef",
-            f"the routers of {name} ({min(unsupported)}) are not supported. The loss needs routers that choose by a "
-            "softmax, without a sigmoid or biases for balancing.",
+            f"the routers of {name} ({min(unsupported)}) are not supported. The loss needs routers that use a "
+            "softmax, without a sigmoid or balancing biases.",
             "Remove the setting. docs/models.md lists the supported families.",
         )
 
 
 def compute_balancing_loss(calls: Sequence[RouterCall], batch: PackedBatch) -> Tensor:
-    """Returns the sum over the sequences of their loss times their number of labels, (1,) fp32.
+    """Returns the sum of per-sequence losses, weighted by label count, (1,) fp32.
 
-    The loss of a sequence is the mean over the layers. All of its tokens count, also those without a label. If all
-    experts are equally probable, it is the number of experts per token.
-    calls: those of one forward pass on all tokens of the batch.
+    A sequence's loss is averaged over layers and covers every token, labeled or not. With uniform routing, it equals
+    the number of experts per token.
+    calls: the router calls from one forward pass over the whole batch.
     """
     lengths = copy_to_device(batch.seq_lengths, batch.labels.device)
     sequence_indices = torch.repeat_interleave(lengths, output_size=batch.num_tokens)

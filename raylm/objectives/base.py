@@ -1,4 +1,4 @@
-"""The interface of objectives, and the functions that several of them use.
+"""The objective interface and shared helpers.
 
 An objective computes its loss from the last hidden states of the decoder. All losses are sums. The training loop
 divides them by the number of labels or pairs in the global batch, so the gradient does not depend on packing, gradient
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 PAIR_METRICS = ("accuracy", "rewards/margins", "rewards/chosen", "rewards/rejected")
-"""Metrics of the objectives that compare a chosen with a rejected completion, in the order of `sum_pair_metrics`."""
+"""Metrics for preference objectives, in the order that `sum_pair_metrics` returns them."""
 
 
 class Objective(Protocol):
@@ -33,21 +33,21 @@ class Objective(Protocol):
     metrics: tuple[str, ...]
     """Names of the metrics."""
     losses: Tensor
-    """The loss of each unit of the last batch, (units,) fp32 without gradient."""
+    """Per-unit losses from the last batch, (units,) fp32, detached."""
 
     def count(self, batch: PackedBatch) -> int:
         """Returns the number of units (labels or pairs) in a batch. Loss and metrics are averaged over units."""
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the loss and of each metric over the units of a batch, (1 + metrics,) fp32.
+        """Returns the loss and metrics summed over a batch's units, (1 + metrics,) fp32.
 
-        model: the transformers model, without the wrapper of PEFT.
+        model: the Transformers model, without the PEFT wrapper.
         hidden: (computed tokens, hidden_size), its decoder's last hidden states. Read them with `select_states`.
         """
 
 
 def find_labeled_positions(batch: PackedBatch) -> Tensor:
-    """Returns the positions that have a label, (labels,) int64, without waiting for a GPU."""
+    """Returns the labeled positions, (labels,) int64, without a GPU sync."""
     return (batch.labels != IGNORE_INDEX).nonzero_static(size=batch.loss_tokens).squeeze(1)
 
 
@@ -69,8 +69,8 @@ def select_labeled(hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
 
 
 def compute_sequence_log_probs(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> tuple[Tensor, Tensor]:
-    """Returns the summed log-probability of the labels in nats, and the number of labels (at least 1), for each
-    sequence. Both are (sequences,) fp32."""
+    """Returns each sequence's total label log-probability in nats and its label count (at least 1). Both are
+    (sequences,) fp32."""
     states, labels = select_labeled(hidden, batch)
     log_probs = compute_token_log_probs(states, get_output_layer(model), labels)
     sums, counts = sum_by_sequence(log_probs, batch).unbind(1)
@@ -78,13 +78,13 @@ def compute_sequence_log_probs(model: "PreTrainedModel", hidden: Tensor, batch: 
 
 
 def sum_by_sequence(values: Tensor, batch: PackedBatch) -> Tensor:
-    """Returns the sum and the number of the values in each sequence, (sequences, 2) fp32. values: (labels,) fp32."""
+    """Returns each sequence's sum and count, (sequences, 2) fp32. values: (labels,) fp32."""
     columns = torch.stack([values, torch.ones_like(values)], dim=1)
     return values.new_zeros(len(batch.seq_lengths), 2).index_add(0, map_labels_to_sequences(batch), columns)
 
 
 def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
-    """Returns the index of the sequence of each label, (labels,) int64."""
+    """Returns each label's sequence index, (labels,) int64."""
     num_tokens = len(batch.labels)
     device = batch.labels.device
     world_size = 1
@@ -100,13 +100,13 @@ def map_labels_to_sequences(batch: PackedBatch) -> Tensor:
 def reshape_to_pairs(values: Tensor, batch: PackedBatch) -> Tensor:
     """Returns the values of the chosen and the rejected sequences, (pairs, 2). values: (sequences,).
 
-    Further sequences are dropped: micro-batches without labels have no pairs, and DeepSpeed adds a blank image.
+    Extra sequences are dropped: micro-batches without labels have no pairs, and DeepSpeed adds a blank image.
     """
     return values[: 2 * batch.num_pairs].view(-1, 2)
 
 
 def stack_sums(losses: Tensor, metrics: Sequence[Tensor]) -> Tensor:
-    """Returns the result of an objective: the sum of the losses, then the sum of each metric without gradient."""
+    """Builds an objective's result: the summed loss, followed by each metric's detached sum."""
     return torch.stack([losses.sum(), *(metric.detach().float().sum() for metric in metrics)])
 
 
@@ -117,7 +117,7 @@ def sum_pair_metrics(losses: Tensor, chosen_rewards: Tensor, rejected_rewards: T
 
 
 def compute_row_losses(objective: Objective, batch: PackedBatch) -> Tensor:
-    """Returns the loss of each row of the last batch, (rows,) fp32: the mean over its labels, or that of the pair."""
+    """Returns the last batch's loss per example, (rows,) fp32: the mean over its labels, or the pair's loss."""
     if batch.num_pairs:
         return objective.losses[: len(batch.rows)]
     sums = sum_by_sequence(objective.losses, batch)

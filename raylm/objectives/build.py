@@ -1,4 +1,4 @@
-"""Creates the objective that a configuration selects, and the module that computes it."""
+"""Builds the configured objective and the module that computes it."""
 
 from typing import TYPE_CHECKING
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def make_objective(config: TrainConfig) -> Objective:
-    """Returns the objective of a configuration."""
+    """Returns the configured objective."""
     settings = config.objective.settings
     temperature = 1.0
     if config.objective.is_online and config.rollout:
@@ -61,11 +61,10 @@ def make_objective(config: TrainConfig) -> Objective:
 
 
 def make_module(model: "PreTrainedModel", config: TrainConfig, device: torch.device, precision: str) -> LossModule:
-    """Adds the LoRA adapters and the objective of a run to the result of `load_weights`. precision: precision of a
-    step.
+    """Adds a run's LoRA adapters and objective to the result of `load_weights`. precision: the compute precision.
 
     If the strategy shards weights or parks blocks, the model stays on the CPU, and most weights are memory-mapped
-    files. `build_strategy` then moves one part after the other to the device, and quantizes, shards or parks it.
+    files. `build_strategy` then moves one part at a time to the device, and quantizes, shards or parks it.
     Raises ModelError.
     """
     model = prepare_model(model, config)

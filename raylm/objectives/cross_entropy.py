@@ -1,4 +1,4 @@
-"""The next-token loss and the log-probabilities of labels. Only positions with a label reach the output layer."""
+"""Computes the next-token loss and label log-probabilities. Only labeled positions reach the output layer."""
 
 from collections.abc import Sequence
 
@@ -27,7 +27,7 @@ def next_token_loss(
     hidden: (n, hidden_size), the states at labeled positions.
     labels: (n,) int64, the next token of each, without IGNORE_INDEX.
     label_smoothing: fraction of each target that is spread evenly over the vocabulary (arXiv:1512.00567, section 7).
-    dtype: data type of the matrix products. Default: that of autocast, or of hidden. Loss and softmax are fp32.
+    dtype: the matmul dtype. Defaults to the autocast dtype, or else hidden's. Loss and softmax are fp32.
     token_losses: (n,) fp32, receives each label's loss.
 
     Gradients are computed together with the loss, chunk_tokens positions at a time. So logits are not stored, and peak
@@ -54,14 +54,14 @@ def compute_token_log_probs(hidden: Tensor, head: OutputLayer, labels: Tensor, *
 
 
 def apply_temperature(head: OutputLayer, temperature: float) -> OutputLayer:
-    """Returns the output layer that gives logits / temperature for hidden states that are divided by it too."""
+    """Returns an output layer that yields logits / temperature, given hidden states divided by the temperature."""
     bias = None if head.bias is None else head.bias / temperature
     cap = None if head.cap is None else head.cap / temperature
     return OutputLayer(head.weight, bias, cap)
 
 
 def get_matmul_dtype(hidden: Tensor) -> torch.dtype:
-    """Returns the data type of matrix products with `hidden`: that of autocast, if it is enabled."""
+    """Returns the matmul dtype for `hidden`, which is the autocast dtype when autocast is on."""
     device = hidden.device.type
     return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
 
@@ -188,15 +188,15 @@ class _LogProbs(torch.autograd.Function):
 
 
 class OutputGradients:
-    """The gradients of hidden states, weight and bias of the output layer, summed over chunks of positions.
+    """Accumulates gradients for the hidden states and the output layer's weight and bias, chunk by chunk.
 
-    `finish` adds the last chunk to the gradient of the weight. So for a single chunk, that
-    gradient is allocated after the caller has released the logits and the converted weight.
+    The last chunk's weight gradient is deferred to `finish`. With a single chunk, it's therefore allocated only after
+    the caller has freed the logits and the converted weight.
     """
 
     def __init__(self, needs_grad: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
         """needs_grad: whether each of the three is needed.
-        states, weight: in the data type of the matrix products.
+        states, weight: in the matmul dtype.
         """
         self._states = states
         self._weight: Tensor | None = weight
@@ -245,7 +245,7 @@ class OutputGradients:
             rows.add_(columns.t() @ states)
 
     def finish(self, states_dtype: torch.dtype, weight_dtype: torch.dtype) -> tuple[Tensor | None, ...]:
-        """Returns the gradients of hidden states, weight and bias; None for those that are not needed."""
+        """Returns the hidden state, weight and bias gradients, with None for any that aren't needed."""
         self._weight = None
         if self._last_grad_logits is not None:
             self._add_to_weight(self._last_grad_logits, self._states[-len(self._last_grad_logits) :])
@@ -257,7 +257,7 @@ class OutputGradients:
 
 
 def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
-    """Returns the logits in fp32, (n, vocab_size). states: (n, hidden_size), in the data type of the weight."""
+    """Returns the logits in fp32, (n, vocab_size). states: (n, hidden_size), in the weight's dtype."""
     logits = (states @ head.weight.t()).float()
     if head.bias is not None:
         logits = logits.add_(head.bias)

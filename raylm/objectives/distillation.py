@@ -1,4 +1,4 @@
-"""Distillation: at each label, the model learns the distribution of a larger model, the teacher."""
+"""Distillation: the model learns to match a larger teacher's distribution at each label."""
 
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
@@ -38,7 +38,7 @@ class DistillObjective:
     """
 
     metrics: tuple[str, ...] = ("teacher_agrees",)
-    """Fraction of the labels at which both models prefer the same token."""
+    """Fraction of labels where both models have the same top token."""
 
     def __init__(self, settings: DistillationSettings, temperature: float = 1.0) -> None:
         """temperature: the sampling temperature of the completions, which also applies to both distributions."""
@@ -52,7 +52,7 @@ class DistillObjective:
         return batch.loss_tokens
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the KL divergence and of the metric over the labels of a batch."""
+        """Returns the KL divergence and the metric, summed over a batch's labels."""
         assert self.teacher is not None, "the teacher is missing"
         temperature = self._temperature
         labeled = find_labeled_positions(batch)
@@ -78,11 +78,10 @@ def compute_kl_divergence(
     chunk_tokens: int = 512,
     token_losses: Tensor | None = None,
 ) -> Tensor:
-    """Returns the summed KL divergence in nats, and the number of positions at which both models prefer the same token,
-    (2,) fp32.
+    """Returns the summed KL divergence in nats and the number of positions where the top tokens agree, (2,) fp32.
 
     hidden, teacher_hidden: (n, hidden_size) of the student and of the teacher, whose sizes may differ.
-    head, teacher_head: their output layers. If one has more tokens, because it is padded, these are ignored.
+    head, teacher_head: their output layers. Extra tokens in a padded vocabulary are ignored.
     token_losses: (n,) fp32, receives the divergence at each position.
 
     Gradients are computed together with the divergence, so peak memory is about chunk_tokens x vocab_size x 20 bytes.

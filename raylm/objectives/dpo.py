@@ -1,4 +1,4 @@
-"""The losses of DPO and its variants IPO, SimPO and ORPO, which compare the chosen with the rejected completion.
+"""DPO and its variants IPO, SimPO and ORPO, which compare a chosen completion with a rejected one.
 
 Each loss is a function of d = x(chosen) - x(rejected), where x is the implicit reward of a completion. In the formulas,
 s is the log-probability of a completion, s0 its log-probability under the reference model, and |y| its number of
@@ -27,17 +27,17 @@ class PairObjective(ABC):
     metrics: tuple[str, ...] = PAIR_METRICS
 
     def __init__(self, nll_weight: float) -> None:
-        """nll_weight: weight of the mean next-token loss of the chosen completion, which is added to the loss."""
+        """nll_weight: the weight of an added term, the chosen completion's mean next-token loss."""
         self._nll_weight = nll_weight
         self.reference: Callable[[PackedBatch], Tensor] | None = None
-        """Function that returns s0, (sequences,) fp32 on the device of the batch. A callback sets it."""
+        """Returns s0, (sequences,) fp32 on the batch's device. Set by a callback."""
 
     def count(self, batch: PackedBatch) -> int:
         """Returns the number of pairs."""
         return batch.num_pairs
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the loss and the metrics over the pairs of a batch."""
+        """Returns the loss and metrics summed over a batch's pairs."""
         log_probs, num_tokens = compute_sequence_log_probs(model, hidden, batch)
         log_probs = reshape_to_pairs(log_probs, batch)
         num_tokens = reshape_to_pairs(num_tokens, batch)
@@ -139,7 +139,7 @@ class OrpoObjective(PairObjective):
 
 
 def make_pair_objective(settings: PairSettings) -> PairObjective:
-    """Returns the objective that belongs to the class of the settings."""
+    """Returns the objective that matches the settings class."""
     match settings:
         case DpoSettings():
             return DpoObjective(settings)

@@ -1,4 +1,4 @@
-"""Computes the gradients of a short test row in a chosen way, and reduces them to sketches that can be compared.
+"""Computes gradients for a short test batch in different ways, and reduces them to comparable sketches.
 
 training/callbacks/gradient_check.py decides which ways to compare. Two full sets of gradients would need more memory
 than a step, so each gradient G is reduced to the sketch L^T G R, where L and R are fixed matrices of random signs. A
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
 MAX_PROBE_TOKENS = 256
-"""Length of the test row. Its longest sequence spans two tiles of an attention kernel, which have up to 128 tokens."""
+"""Tokens in the test batch. Its longest sequence spans two attention kernel tiles of up to 128 tokens each."""
 SKETCH_SIZE = 32
-"""Number of rows and of columns of a sketch."""
+"""A sketch's height and width."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,18 +44,18 @@ class ComputePath:
     """A way to compute gradients. The defaults are the plain way."""
 
     attention: str = "eager"
-    """Name of the implementation in transformers."""
+    """The implementation's name in Transformers."""
     packs_sequences: bool = False
     shares_prefixes: bool = False
     is_plain: bool = True
     """Use PyTorch's cross-entropy, don't compile, and run the last block without gradient checkpointing and 4-bit
     kernels. One block is enough to show a fault, and doing this in all blocks would need more memory than a step."""
     perturbs: bool = False
-    """Whether the embeddings get an error of the size of one rounding, which changes all later roundings."""
+    """Whether to nudge the embeddings by one rounding error, which changes all later rounding."""
 
 
 class GradientSketches:
-    """The sums of the sketches of the gradients that were added."""
+    """Running sums of gradient sketches."""
 
     def __init__(self, names: Sequence[str], device: torch.device) -> None:
         self._indices = {name: index for index, name in enumerate(names)}
@@ -88,7 +88,7 @@ def compare_sketches(names: Sequence[str], actual: Tensor, expected: Tensor, per
     actual, expected, perturbed: `GradientSketches.values`. The last two must be finite.
     perturbed: computed like `expected`, but with other rounding errors. Twice their distance counts as rounding.
 
-    A missing gradient has the difference 1, a doubled one 0.5, and one that is not finite infinity.
+    A missing gradient scores 1, a doubled gradient 0.5, and a non-finite gradient infinity.
     """
 
     def measure(sketches: Tensor) -> Tensor:
@@ -113,7 +113,7 @@ def _take_medians_over_blocks(names: Sequence[str], values: Tensor) -> Tensor:
 
 
 def make_probe_batches(vocab_size: int, max_tokens: int, path: ComputePath, *, seed: int) -> list[PackedBatch]:
-    """Returns a test row in one batch, or in one batch per sequence if `path` doesn't pack them.
+    """Returns the test input as one batch, or as one batch per sequence if `path` doesn't pack.
 
     It has four random sequences. Three of them form a tree: they share a prompt without labels, and two of those also
     share a turn with labels. max_tokens: the limit for all of them together, which have at least 18.
@@ -133,7 +133,7 @@ def make_probe_batches(vocab_size: int, max_tokens: int, path: ComputePath, *, s
 
 @contextmanager
 def follow_path(module: LossModule, path: ComputePath, *, label_smoothing: float, epsilon: float) -> Iterator[None]:
-    """Within the block, the module computes the summed cross-entropy in the way of `path`, without dropout and NEFTune.
+    """Temporarily makes the module compute summed cross-entropy as `path` specifies, without dropout or NEFTune.
 
     The model is in training mode, because gradient checkpointing needs it, and because steps can then use the same
     compiled blocks. epsilon: relative size of a rounding error.

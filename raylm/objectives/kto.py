@@ -1,4 +1,4 @@
-"""The loss of KTO, for single completions that are labeled good or bad (arXiv:2402.01306, Eq. 7 and 8)."""
+"""The KTO loss, for unpaired completions labeled good or bad (arXiv:2402.01306, Eq. 7 and 8)."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -18,7 +18,7 @@ class KtoObjective:
     """Kahneman-Tversky optimization.
 
     The loss is weight x (1 - sigmoid(beta (r - z))) for a good completion, and weight x (1 - sigmoid(beta (z - r))) for
-    a bad one. r is the log-probability minus that under the reference model, and z is the baseline, an estimate of the
+    a bad one. r is the log-probability ratio to the reference model, and z is the baseline, an estimate of the
     KL divergence (training/callbacks/kto.py).
     """
 
@@ -27,17 +27,16 @@ class KtoObjective:
     def __init__(self, settings: KtoSettings) -> None:
         self._settings = settings
         self.reference: Callable[[PackedBatch], Tensor] | None = None
-        """Function that returns the log-probabilities under the reference model, (sequences,) fp32 on the device of the
-        batch. A callback sets it."""
+        """Returns the reference log-probabilities, (sequences,) fp32 on the batch's device. Set by a callback."""
         self.baseline = 0.0
-        """Baseline of the current step, in nats. An evaluation uses the baseline of the last step."""
+        """The current step's baseline, in nats. Evaluation reuses the last step's value."""
 
     def count(self, batch: PackedBatch) -> int:
         """Returns the number of labeled completions."""
         return batch.num_pairs
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the loss and the metrics over the labeled completions of a batch."""
+        """Returns the loss and metrics summed over a batch's labeled completions."""
         settings = self._settings
         labels = batch.margins_or_labels
         log_ratios = self.compute_log_ratios(model, hidden, batch)[:, 0]
@@ -48,9 +47,9 @@ class KtoObjective:
         return stack_sums(losses, (margins > 0, margins, torch.full_like(labels, self.baseline)))
 
     def compute_log_ratios(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the log-probabilities minus those under the reference model, (rows, sequences per row) fp32.
+        """Returns policy minus reference log-probabilities, (examples, sequences per example) fp32.
 
-        The second sequence of a row, if the batch still has it, has the completion of another row, for the baseline.
+        An example's second sequence, if still present, holds another example's completion for the baseline.
         """
         assert self.reference is not None, "the reference log-probabilities are missing"
         sequences_per_row = len(batch.seq_lengths) // max(1, batch.num_pairs)

@@ -1,7 +1,7 @@
 """Checks and loads every model that raylm runs on packed sequences: the policy, a teacher, a reward model, and the
 models of `raylm score` and `raylm evaluate`. The reference model is the policy with its initial weights.
 
-`check_model_use` makes the checks that need no weights. `load_checked` loads the weights, and checks the outputs after
+`check_model_use` runs the checks that need no weights. `load_checked` loads the weights, and checks the outputs after
 a strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
 """
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class PlacedModel(Protocol):
-    """A model whose weights are where they are used: a Strategy or a FrozenModel."""
+    """A model whose weights are in place and ready to run: a Strategy or a FrozenModel."""
 
     module: LossModule
 
@@ -63,9 +63,9 @@ class FrozenModel:
 
 
 def check_model_use(use: ModelUse) -> "PretrainedConfig":
-    """Returns the transformers configuration of a model. Reads no weights.
+    """Returns a model's Transformers config without reading the weights.
 
-    Raises ModelError if the model cannot be loaded or does not fit its use: its head, its context or its attention.
+    Raises ModelError if the model can't be loaded, or if its head, context length or attention doesn't suit its use.
     """
     config = use.config
     model_config = _load_config(use)
@@ -88,10 +88,10 @@ def load_checked(
 ) -> Placed:
     """Loads a model, places it, and checks its outputs. Returns the result of `place`. All ranks must call it.
 
-    precision: precision of a step.
+    precision: the compute precision.
     place: gets the result of `load_weights`, and adds adapters, converts it or shards it.
 
-    Raises ModelError if no implementation of attention gives the right outputs.
+    Raises ModelError if no attention implementation gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
     placed.call(lambda: _check_outputs(placed.module, use, precision))
@@ -99,8 +99,8 @@ def load_checked(
 
 
 def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTrainedModel":
-    """Returns the transformers model in the data type of its files: on `device`, or memory-mapped on the CPU if
-    `use.kept_rows` is set. Raises ModelError."""
+    """Loads the Transformers model in its stored dtype, on `device` or, if `use.kept_rows` is set, memory-mapped on the
+    CPU. Raises ModelError."""
     if use.kept_rows:
         return load_for_sharding(
             use.config,
@@ -114,21 +114,21 @@ def load_weights(use: ModelUse, device: torch.device, precision: str) -> "PreTra
 
 
 def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
-    """Places a model that is neither trained nor sharded. Its matrices keep the data type of the files, which saves
-    half of the memory and changes no output (`select_weights_kept_as_stored`)."""
+    """Places a model that is neither trained nor sharded. Its matrices keep their stored dtype, which halves memory use
+    without changing the outputs (`select_weights_kept_as_stored`)."""
     model.requires_grad_(False)
     convert_weights(model, precision)
     return FrozenModel(LossModule(model).eval())
 
 
 def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
-    """Returns the location of a model's tokenizer, with the revision of the model and its permission to run code."""
+    """Returns where to load a model's tokenizer from, with its revision and remote code setting."""
     folder = resolve_model_folder(config.path, config.revision, needs_weights=False)
     return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code)
 
 
 def _load_config(use: ModelUse) -> "PretrainedConfig":
-    """Calls `load_model_config`. Its errors name the settings of the role instead of those of the section `model`."""
+    """Calls `load_model_config`. Its errors name the role's settings instead of the `model` section."""
     try:
         return load_model_config(use.config)
     except ModelError as error:

@@ -1,8 +1,8 @@
-"""The module that a strategy wraps. Its forward pass computes the sums of the loss and the metrics for a batch.
+"""The module that a strategy wraps. Its forward pass returns a batch's summed loss and metrics.
 
-The decoder runs on all tokens, and the output layer only on positions with a label. This requires that the output layer
-is a linear layer, and that attention does not cross the boundaries of packed sequences. Both are checked by running the
-loaded model on short sequences, because its name does not guarantee them.
+The decoder runs on all tokens, but the output layer runs only on labeled positions. The output layer must be linear,
+and attention must not cross sequence boundaries. A model's name guarantees neither, so both are checked by running the
+loaded model on short sequences.
 """
 
 import logging
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Compute = Callable[["PreTrainedModel", Tensor, PackedBatch], Tensor]
-"""Function of the transformers model, the last hidden states (see Objective) and the batch."""
+"""A function of the Transformers model, the last hidden states (see Objective) and the batch."""
 
 PROBE_LENGTHS = (5, 30, 17)
 """Lengths of the test sequences: longer than the attention windows of tiny test models, shorter than their context."""
@@ -57,7 +57,7 @@ difference is above 0.3. Both passes use the same experts: another expert can ch
 
 
 class LossModule(nn.Module):
-    """A transformers or PEFT model whose forward pass computes a training objective."""
+    """A Transformers or PEFT model whose forward pass computes a training objective."""
 
     def __init__(
         self,
@@ -94,14 +94,14 @@ class LossModule(nn.Module):
 
     @property
     def training_metrics(self) -> tuple[str, ...]:
-        """Names of the metrics that follow the loss in the result of a forward pass in training mode."""
+        """Names of the metrics that a forward pass returns after the loss in training mode."""
         if self._router_aux_loss_coef:
             return (*self.objective.metrics, BALANCING_METRIC)
         return self.objective.metrics
 
     def forward(self, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the objective over the batch (Objective), or the result of the function that
-        `override_objective` has set. In training mode, the objective includes the routers' balancing loss."""
+        """Returns the objective's sums over the batch (see Objective), or the `override_objective` function's result.
+        In training mode, the objective includes the router balancing loss."""
         model = unwrap_model(self.model)
         if not (self._router_aux_loss_coef and self.training and self._compute is self.objective):
             return self.compute_output(self._compute, model, self.compute_hidden_states(model, batch), batch)
@@ -127,7 +127,7 @@ class LossModule(nn.Module):
 
     @contextmanager
     def reuse_experts(self, choices: ExpertChoices) -> Iterator[None]:
-        """Within the block, each token keeps the experts of its first pass with `choices`, in any batch."""
+        """Within the block, routes each token to the same experts as in its first pass with `choices`, in any batch."""
         self._expert_choices = choices
         try:
             with choices.reuse(self._routers):
@@ -153,11 +153,11 @@ class LossModule(nn.Module):
         return [(name, p) for name, p in self.model.named_parameters() if name in self._trainable]
 
     def count_flops(self, *, tokens: float, loss_tokens: float) -> float:
-        """Returns the floating-point operations of a step, for the parameters that currently require gradients."""
+        """Returns a step's FLOPs, given the parameters that currently require gradients."""
         return count_step_flops(self.model, self._matrices, tokens=tokens, loss_tokens=loss_tokens)
 
     def compute_hidden_states(self, model: "PreTrainedModel", batch: PackedBatch) -> Tensor:
-        """Returns the last hidden states, (computed tokens, hidden_size), multiplied by the scale of the logits."""
+        """Returns the last hidden states, (computed tokens, hidden_size), multiplied by the logit scale."""
         ids = batch.input_ids
         positions = batch.position_ids
         lengths = batch.seq_lengths
@@ -211,7 +211,7 @@ def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
 def try_prefix_sharing(module: LossModule, precision: str = "fp32", *, max_seq_len: int = 0) -> None:
     """Sets `module.shares_prefixes` if a test tree has the same hidden states as each of its sequences alone.
 
-    precision: precision of a step.
+    precision: the compute precision.
     max_seq_len: the length of the longest sequence, if it's known.
     """
     model = unwrap_model(module.model)
@@ -244,12 +244,12 @@ def verify_model_outputs(
     may_change: bool = False,
     remedy: str = "Set data.packing=false and training.micro_batch_size=1.",
 ) -> None:
-    """Compares the outputs of the model with those of eager attention, on short random sequences.
+    """Checks the model's outputs against eager attention on short random sequences.
 
     name: name of the model, for messages.
     packing: whether to compare packed sequences too.
-    precision: precision of a step.
-    may_change: if the outputs are wrong, use another implementation of attention instead of raising an error
+    precision: the compute precision.
+    may_change: if the outputs are wrong, use another attention implementation instead of raising an error
       (`model.attention=auto`).
     remedy: advice if no implementation is right.
 
@@ -288,7 +288,7 @@ def verify_model_outputs(
         is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
     text_config._attn_implementation = attention
     if not is_plain:
-        raise ModelError(name, "computes its logits in a way that is not supported.")
+        raise ModelError(name, "computes its logits in an unsupported way.")
     if is_wrong:
         wrong_name = str(attention).removeprefix("raylm_")
         problem = f"gives wrong outputs with model.attention={wrong_name}"
@@ -300,14 +300,14 @@ def verify_model_outputs(
         if not may_change:
             raise ModelError(name, f"{problem}.", f"Set model.attention={right_name}.")
         logger.warning(
-            "%s gives wrong outputs with %s attention: it uses %s attention instead", name, wrong_name, right_name
+            "%s gives wrong outputs with %s attention, so it uses %s attention instead", name, wrong_name, right_name
         )
         text_config._attn_implementation = working_fallbacks[0]
     module.train(was_training)
 
 
 def list_attention_fallbacks(model: "PreTrainedModel") -> list[str]:
-    """Returns the implementations of attention that need no mask or build one, the fastest first."""
+    """Returns the attention implementations that need no mask or build their own, fastest first."""
     accepts_functions = getattr(model, "_can_set_attn_implementation", lambda: False)()
     if accepts_functions:
         return [register_segments(), "eager"]

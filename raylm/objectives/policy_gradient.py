@@ -1,6 +1,6 @@
-"""The loss of GRPO and its variants Dr. GRPO, RLOO, DAPO, GSPO, CISPO and RAFT: a clipped policy gradient, as in PPO.
+"""The PPO-style clipped policy gradient behind GRPO and its variants Dr. GRPO, RLOO, DAPO, GSPO, CISPO and RAFT.
 
-The variants differ only in the defaults of their settings (config/objective.py). rollouts/advantages.py computes the
+The variants differ only in their default settings (config/objective.py). rollouts/advantages.py computes the
 advantages, and rollouts/batches.py the weight of each token.
 """
 
@@ -23,7 +23,7 @@ class PolicyGradientObjective:
     """The clipped policy gradient.
 
     For each token, the loss is -min(r A, clip(r, 1 - clip_low, 1 + clip_high) A). A is the advantage of its rollout. r
-    is the importance ratio: the probability of the token under the current policy, divided by that under the policy
+    is the importance ratio: the token's probability under the current policy over its probability under the policy
     that generated the rollout. `RolloutInputs.weights` averages over tokens and rollouts. Sources:
 
     - grpo: arXiv:2402.03300, Eq. 3, without the KL term by default.
@@ -36,7 +36,7 @@ class PolicyGradientObjective:
     - raft (`importance_sampling_level=none`): arXiv:2304.06767, Algorithm 1. The loss is -A log p.
 
     The KL term is r (q - log q - 1), with q = probability under the reference model / current probability. Its gradient
-    is that of the KL divergence at each token, also for off-policy rollouts (arXiv:2512.02556, section 3.1).
+    equals the per-token KL gradient, even for off-policy rollouts (arXiv:2512.02556, section 3.1).
     """
 
     metrics: tuple[str, ...] = ("clip_ratio", "sampling_logp_difference", "kl")
@@ -55,7 +55,7 @@ class PolicyGradientObjective:
         return batch.loss_tokens
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the loss and the metrics over the labels of a batch."""
+        """Returns the loss and metrics summed over a batch's labels."""
         settings = self._settings
         inputs = batch.rollout_inputs
         log_probs = self.compute_log_probs(model, hidden, batch)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class RewardModelObjective:
     """The loss of a pair is -log sigmoid(x(chosen) - x(rejected) - margin) + c (x(chosen) + x(rejected))^2.
 
-    x is the output of the score head, the margin is that of the pair (arXiv:2307.09288, Eq. 2), and c is
+    x is the output of the score head, the margin comes from the pair (arXiv:2307.09288, Eq. 2), and c is
     `center_rewards_coefficient` (arXiv:2312.09244, Eq. 2).
     """
 
@@ -31,7 +31,7 @@ class RewardModelObjective:
         return batch.num_pairs
 
     def __call__(self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-        """Returns the sums of the loss and the metrics over the pairs of a batch."""
+        """Returns the loss and metrics summed over a batch's pairs."""
         chosen, rejected = reshape_to_pairs(compute_sequence_scores(model, hidden, batch), batch).unbind(1)
         margins = batch.margins_or_labels
         losses = softplus(margins - (chosen - rejected))  # softplus(-x) is -log sigmoid(x)
@@ -42,7 +42,7 @@ class RewardModelObjective:
 
 
 def compute_sequence_scores(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch) -> Tensor:
-    """Returns the output of the score head at the last token of each sequence, (sequences,) fp32."""
+    """Returns the score head's output at each sequence's last token, (sequences,) fp32."""
     last_positions = batch.seq_lengths.cumsum(0).to(hidden.device) - 1
     with torch.autocast(hidden.device.type, enabled=False):  # bf16 would round scores to 8 bits
         scores: Tensor = model.score(select_states(hidden, batch, last_positions).float())

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class BoundedEncoder(Encoder):
-    """Rejects conversations that are too long for a reward model, whose scores would have no meaning."""
+    """Rejects conversations that are too long for a reward model to score meaningfully."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase", max_seq_len: int | None) -> None:
         """max_seq_len: in tokens; None for no limit."""
@@ -30,7 +30,7 @@ class BoundedEncoder(Encoder):
         self._max_seq_len = max_seq_len
 
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        """Returns the tokens of each row, or the problem of a row that cannot be encoded or is too long."""
+        """Returns each row's tokens, or a RowProblem if it's too long or can't be encoded."""
         return [self._check_length(tokens) for tokens in super().encode(rows)]
 
     def _check_length(self, tokens: TokenSequence | RowProblem) -> TokenSequence | RowProblem:

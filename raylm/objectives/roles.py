@@ -1,4 +1,4 @@
-"""The roles in which raylm runs a model, and what each requires of it. load.py checks these requirements."""
+"""Defines the roles a model can play and what each one requires. load.py checks the requirements."""
 
 import math
 from collections.abc import Callable
@@ -30,9 +30,9 @@ class Role:
 
 POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true")
 TEACHER = Role("objective.teacher", "data.max_seq_len", "objective.teacher_trust_remote_code=true")
-REWARD_MODEL = Role("the path of the reward", "data.max_seq_len", "trust_remote_code=true next to its path in rewards")
-COMMAND_MODEL = Role("the name of the model", "max_seq_len")
-"""The model of `raylm score` or `raylm evaluate`."""
+REWARD_MODEL = Role("the reward model's path", "data.max_seq_len", "trust_remote_code=true next to its path in rewards")
+COMMAND_MODEL = Role("the model name", "max_seq_len")
+"""The model run by `raylm score` or `raylm evaluate`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,8 @@ class ModelUse:
 
 
 def make_policy_use(config: TrainConfig) -> ModelUse:
-    """Returns the use of the model that a run trains."""
-    # Pairs and rollouts share a micro-batch, also without data.packing.
+    """Returns the ModelUse for the model being trained."""
+    # Pairs and rollouts share a micro-batch, even without data.packing.
     has_groups = config.objective.spec.row_kind != SUPERVISED
     always_packs = has_groups or config.evaluation is not None
     is_placed_in_parts = (
@@ -81,7 +81,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         return use
     settings = "data.packing=false and training.micro_batch_size=1"
     if always_packs:
-        settings += ", and remove section evaluation"
+        settings += ", and remove the evaluation section"
     return replace(use, unpacked_settings=settings)
 
 
@@ -99,7 +99,7 @@ def find_setting_obstacle(config: TrainConfig) -> str:
 
 
 def make_teacher_use(config: TrainConfig) -> ModelUse:
-    """Returns the use of `objective.teacher`, which reads the micro-batches of the policy. Only FSDP shards it."""
+    """Returns the ModelUse for `objective.teacher`, which reads the policy's micro-batches. Only FSDP shards it."""
     objective = config.objective
     assert objective.teacher is not None
     model_config = ModelConfig(
@@ -112,7 +112,7 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
 
 
 def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) -> ModelUse:
-    """Returns the use of a reward model of `rollout.rewards`. max_seq_len: length of the longest rollout in tokens."""
+    """Returns the ModelUse for a reward model in `rollout.rewards`. max_seq_len: the longest rollout, in tokens."""
     model_config = ModelConfig(
         path=find_exported_model(source.path), revision=source.revision, trust_remote_code=source.trust_remote_code
     )
@@ -120,7 +120,7 @@ def make_reward_model_use(source: RewardConfig, max_seq_len: int | None = None) 
 
 
 def make_command_model_use(model_config: ModelConfig, max_seq_len: int | None, *, scores: bool) -> ModelUse:
-    """Returns the use of the model of `raylm score` (scores=True) or `raylm evaluate`."""
+    """Returns the ModelUse for `raylm score` (scores=True) or `raylm evaluate`."""
     forward_tokens = max(MAX_FORWARD_TOKENS, max_seq_len or 0)
     return ModelUse(COMMAND_MODEL, model_config, max_seq_len, forward_tokens, scores=scores, shares_prefixes=not scores)
 

@@ -1,4 +1,4 @@
-"""Supervised fine-tuning (SFT) with the next-token loss, and custom losses of the user."""
+"""Supervised fine-tuning (SFT) with the next-token loss or a custom loss."""
 
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 
 class SftObjective:
-    """The next-token loss (cross-entropy). Label smoothing of the section `loss` applies in training mode only."""
+    """The next-token loss (cross-entropy). Label smoothing, set in the `loss` section, applies only in training
+    mode."""
 
     metrics: tuple[str, ...] = ()
 
@@ -32,7 +33,7 @@ class SftObjective:
     def __call__(
         self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
     ) -> Tensor:
-        """Returns the summed loss of the labels of a batch, (1,). dtype: data type of the matrix products."""
+        """Returns the loss summed over a batch's labels, (1,). dtype: the matmul dtype."""
         smoothing = self._config.label_smoothing if model.training else 0.0
         self.losses = torch.empty(batch.loss_tokens, device=hidden.device)
         states, labels = select_labeled(hidden, batch)
@@ -42,7 +43,7 @@ class SftObjective:
 
 
 class CustomLoss(SftObjective):
-    """The function in `objective.function` while training, and the next-token loss in evaluations."""
+    """Trains with `objective.function`, and evaluates with the next-token loss."""
 
     def __init__(self, path: str) -> None:
         super().__init__()
@@ -52,7 +53,7 @@ class CustomLoss(SftObjective):
     def __call__(
         self, model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype | None = None
     ) -> Tensor:
-        """Returns the summed loss of the labels of a batch, (1,). Raises ConfigError for a result of another shape."""
+        """Returns the loss summed over a batch's labels, (1,). Raises ConfigError if the result has the wrong shape."""
         if not model.training or not batch.loss_tokens:
             return super().__call__(model, hidden, batch, dtype)
         states, labels = select_labeled(hidden, batch)
@@ -60,6 +61,6 @@ class CustomLoss(SftObjective):
         losses = self._function(log_probs)
         if getattr(losses, "shape", None) != log_probs.shape:
             problem = f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labels)} log-probabilities."
-            raise ConfigError("objective.function", problem, "Return a tensor with the loss of each.")
+            raise ConfigError("objective.function", problem, "Return a tensor with one loss per token.")
         self.losses = losses.detach().float()
         return torch.stack([losses.sum()])

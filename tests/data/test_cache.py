@@ -61,7 +61,7 @@ def test_a_damaged_file_is_not_used(tmp_path: Path, caplog: pytest.LogCaptureFix
     }
     (tmp_path / "key" / "a").write_bytes(damaged[damage])
     assert cache.read("a") is None
-    assert caplog.messages == [f"{tmp_path}/key/a: is damaged, so it is made again"]
+    assert caplog.messages == [f"{tmp_path}/key/a: is damaged, so it will be rebuilt"]
     assert not (tmp_path / "key" / "a").exists()
 
 

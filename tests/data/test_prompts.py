@@ -241,7 +241,10 @@ def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypat
         assert torn[:2] == [(0, 0, 3, -1), (0, 3, 2, -1)]
         assert torn[2:] == [one for one in whole if one[0] == 1]
         assert brought(max_rows=60) == torn[:2]
-        assert "a.jsonl: cannot be read: Input/output error. The next start reads its other rows" in caplog.text
+        assert (
+            "a.jsonl: cannot be read: Input/output error. Run the command again to read its remaining rows"
+            in caplog.text
+        )
 
 
 def test_a_damaged_file_is_a_fault_of_the_file(tmp_path: Path) -> None:
@@ -303,5 +306,5 @@ def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
 def test_sampling_that_vllm_refuses_is_a_fault_of_the_configuration() -> None:
     """vLLM's own errors are not ValueErrors."""
     config = GenerateConfig(model="m", prompts=("a",), n=10**7, temperature=1.0)
-    with pytest.raises(ConfigError, match="sampling: vLLM refuses it"):
+    with pytest.raises(ConfigError, match="sampling: vLLM rejected it"):
         make_sampling_params(config)

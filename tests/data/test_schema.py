@@ -107,7 +107,7 @@ def test_roles_are_mapped() -> None:
         ),
         (
             {"messages": [{"role": "user", "content": [{"type": "video"}]}, BOT]},
-            "message 0 (user) has a content part of type 'video'; supported are text, image, image_url, "
+            "message 0 (user) has a content part of type 'video'; supported types: text, image, image_url, "
             "reasoning, thinking, tool_call.",
         ),
     ],

@@ -109,12 +109,12 @@ def test_no_result_is_stored_if_all_questions_are_too_long(script: Script, tmp_p
 @pytest.mark.parametrize(
     ("reply", "cause"),
     [
-        (error(401, "Wrong key."), "refuses the API key .*Wrong key.*OPENAI_API_KEY"),
-        (error(404, "The model `m` does not exist."), "does not exist.*name of the model"),
-        ((404, {"detail": "Not Found"}), "embedding model"),
+        (error(401, "Wrong key."), "rejected the API key .*Wrong key.*OPENAI_API_KEY"),
+        (error(404, "The model `m` does not exist."), "does not exist.*model name"),
+        ((404, {"detail": "Not Found"}), "Embedding and reward models"),
         (error(400, "Unsupported parameter: temperature."), "Unsupported parameter: temperature.*request_options"),
-        (error(429, "Slow down."), "limits the requests .*Slow down"),
-        (error(500, "Out of memory."), "has failed .*Out of memory"),
+        (error(429, "Slow down."), "is rate limiting requests .*Slow down"),
+        (error(500, "Out of memory."), "returned a server error .*Out of memory"),
         ((200, {"choices": []}), "has no completion"),
         ((200, "a web page"), "has no completion"),
     ],
@@ -242,5 +242,5 @@ def test_rows_with_images_and_unused_request_options_are_refused(
     (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": [{"role": "user", "content": content}]}) + "\n")
     with pytest.raises(DataError, match="has images, which an evaluation with rewards does not support"):
         raylm.evaluate({"model": f"{script.url}#m", "data": f"{tmp_path}/rows.jsonl", "rewards": "score.py:one"})
-    with pytest.raises(ConfigError, match="request_options: applies only to the URL of a server"):
+    with pytest.raises(ConfigError, match="request_options: applies only when evaluating a server URL"):
         raylm.evaluate(sums(script, tmp_path) | {"model": str(tiny_model_dir), "request_options": {"temperature": 1}})

@@ -162,5 +162,5 @@ def test_a_task_whose_tests_cannot_pass_or_cannot_fail_is_refused(
 
 def test_programs_run_only_if_the_user_allows_it(tiny_model_dir: Path, tmp_path: Path) -> None:
     (tmp_path / "humaneval.jsonl").write_text(json.dumps(ROW) + "\n")
-    with pytest.raises(ConfigError, match=r"humaneval runs code that the model has generated\. Set allow_code=true"):
+    with pytest.raises(ConfigError, match=r"humaneval runs model-generated code\. Set allow_code=true"):
         raylm.evaluate({"model": str(tiny_model_dir), "tasks": "humaneval", "task_data": str(tmp_path)})

@@ -66,7 +66,7 @@ def test_a_pair_is_judged_in_both_orders_and_a_killed_call_resumes(url: str, tmp
     new = _answers(tmp_path / "new.jsonl", ["much longer"] * 20 + ["ok", "short", "yes", "yes"])
     config = {"old": old, "new": new, "url": url, "model": "judge", "output": str(tmp_path / "verdicts.jsonl")}
     Endpoint.fails_after = 40
-    with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: refuses the request .* run the same command again"):
+    with pytest.raises(ServingError, match=r"127.0.0.1:\d+/v1/?: rejected the request .* run the same command again"):
         raylm.judge(config)
     Endpoint.requests = []
     Endpoint.fails_after = 1000
@@ -152,7 +152,7 @@ def test_conversations_are_judged_with_their_reference_answers(url: str, tmp_pat
 def test_completions_of_other_prompts_are_refused(url: str, tmp_path: Path) -> None:
     old = _answers(tmp_path / "old.jsonl", ["yes"])
     new = _answers(tmp_path / "new.jsonl", ["yes", "no"])
-    with pytest.raises(DataError, match="has other prompts than"):
+    with pytest.raises(DataError, match="has different prompts from"):
         raylm.judge({"old": old, "new": new, "url": url, "model": "judge"})
     with pytest.raises(ConfigError, match=r"output='folder' is not valid"):
         raylm.judge({"old": old, "new": new, "model": "judge", "output": "folder"})
@@ -165,7 +165,7 @@ def test_completions_of_other_prompts_are_refused(url: str, tmp_path: Path) -> N
         (["no"] * 9, ["no"] * 9, 4, "too few pairs"),
         (["yes"] * 6, ["no"] * 6, 3, "fails"),
         (["no"] * 11, ["yes"] * 10 + ["?"], 4, "no verdict for 1 pair"),
-        (["no"] * 10, ["ok"] * 10, 4, "by their order"),  # the judge always prefers the first
+        (["no"] * 10, ["ok"] * 10, 4, "by position"),  # the judge always prefers the first
     ],
 )
 def test_fail_if_has_three_results(

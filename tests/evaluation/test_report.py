@@ -76,7 +76,7 @@ def test_text_that_a_chat_template_adds_does_not_lower_the_loss_per_byte() -> No
 
 def test_other_questions_cannot_be_compared() -> None:
     other = [{**line, "question": "another"} for line in _choices(3)]
-    with pytest.raises(DataError, match="has different questions in both results"):
+    with pytest.raises(DataError, match="has different questions in the two results"):
         summarize_results({"old": {"a": _choices(3)}, "new": {"a": other}})
     with pytest.raises(DataError, match="old and new: have no task in common"):
         summarize_results({"old": {"a": _choices(3)}, "new": {"b": _choices(3)}})

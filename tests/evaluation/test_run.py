@@ -84,8 +84,7 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
         "tiny-llama",
         "other-llama",
         "difference",
-        "95",
-        "%",
+        "95%",
         "interval",
         "verdict",
     ]

@@ -139,7 +139,7 @@ def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray
 
 @pytest.mark.parametrize(
     ("argument", "reason"),
-    [("completion_ids", "a server returns no token ids"), ("trainer_state", "only a training has it")],
+    [("completion_ids", "a server returns no token ids"), ("trainer_state", "it exists only during training")],
 )
 def test_arguments_that_an_evaluation_lacks_are_refused(
     url: str, settings: dict[str, Any], tmp_path: Path, argument: str, reason: str
@@ -278,7 +278,7 @@ def test_results_of_a_changed_reward_are_not_reused(
 def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"has 2 models: echo, shout\. Add a name: http://.*/v1#NAME"):
         raylm.evaluate({"model": url, **settings})
-    with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: does not respond"):
+    with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: is not responding"):
         raylm.evaluate({"model": "http://127.0.0.1:1/v1", **settings})
     with pytest.raises(ConfigError, match=r"is not a vLLM server, .* or set rewards"):
         raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})
@@ -291,5 +291,5 @@ def test_a_pattern_that_never_matches_is_an_error(url: str, settings: dict[str, 
     task = {"data": settings["data"], "prompt": "{{ prompt }}", "answer": "completion", "chat": True, "max_tokens": 8}
     file = tmp_path / "tasks.yaml"
     file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
-    with pytest.raises(DataError, match="no completion matches the pattern of the task mine"):
+    with pytest.raises(DataError, match="no completion matches the pattern for task mine"):
         raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "limit": 2})

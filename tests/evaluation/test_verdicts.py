@@ -68,4 +68,4 @@ def test_losses_per_token_of_different_tokenizers_have_no_verdict(tmp_path: Path
 
 def test_results_without_a_common_metric_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", "--compare", *write(tmp_path, {"t": rows("correct", [True] * 10)}, TEN)]) == 2
-    assert "no metric in common" in capsys.readouterr().err
+    assert "no metric common to both" in capsys.readouterr().err

@@ -125,7 +125,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
         with pytest.raises(KeyboardInterrupt):
             raylm.generate(config)
     assert not output.exists()
-    with pytest.raises(RunDirError, match=r"temperature was 1.0 and is 0.5.*overwrite=true"):
+    with pytest.raises(RunDirError, match=r"temperature was 1.0 and is now 0.5.*overwrite=true"):
         raylm.generate({**config, "temperature": 0.5})
     assert main(words_of(config)) == 3  # some rows fail
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
@@ -160,7 +160,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
         ({"n": 2, "temperature": 0}, ConfigError, "Set temperature"),
         ({"n": 2, "turns": "all"}, ConfigError, "excludes n=2"),
         ({"structured_outputs": {"jsn": {}}}, ConfigError, "structured_outputs needs one of"),
-        ({"data": str(tmp_path / "absent.jsonl")}, DataError, "no such file or folder. Check the setting data"),
+        ({"data": str(tmp_path / "absent.jsonl")}, DataError, "no such file or folder. Check the data setting"),
         ({"max_tokens": 128}, ConfigError, "128 leaves no space for a prompt: .* can have 128 tokens"),
         ({"max_tokens": 256, "max_model_len": None}, ConfigError, "256 leaves no space for a prompt"),
         ({"max_model_len": 257}, ConfigError, "257 is above the model's limit of 256 tokens"),

@@ -157,7 +157,7 @@ def test_completions_that_the_context_cuts_off_are_one_warning(
     for max_tokens, warnings in ((1, 0), (4, 1)):
         caplog.clear()
         raylm.generate({**given, "max_tokens": max_tokens, "output": str(tmp_path / f"{max_tokens}.jsonl")})
-        said = f"end before max_tokens={max_tokens}: prompt and completion together can have only 128 tokens"
+        said = f"end before max_tokens={max_tokens}: prompt plus completion is limited to 128 tokens"
         assert caplog.text.count(said) == warnings
 
 

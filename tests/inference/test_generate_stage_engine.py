@@ -129,7 +129,7 @@ def test_every_row_gets_a_line_and_a_fault_its_reason(generate: Any, tokenizer: 
         None, "malformed", "too_long", "malformed", None, "malformed", None,
     ]  # fmt: skip
     assert "not valid JSON" in lines[1]["error"]
-    assert f"leaves none for a completion: max_model_len={MAX_MODEL_LEN}" in lines[2]["error"]
+    assert f"leaves no room for a completion: max_model_len={MAX_MODEL_LEN}" in lines[2]["error"]
     assert "role 'bot'" in lines[3]["error"]
     assert all(line["completion"] is None for line in lines if "error" in line)
     for line in (lines[0], lines[4], lines[6]):
@@ -212,7 +212,7 @@ def test_structured_outputs_apply_to_every_completion_and_faulty_ones_stop_at_on
     }
     (line,) = generate([user("hello")], structured_outputs={"json": schema}, max_tokens=60)
     assert json.loads(line["completion"])["a"] in ("x", "y")
-    with pytest.raises(ConfigError, match="structured_outputs: vLLM refuses it"):
+    with pytest.raises(ConfigError, match="structured_outputs: vLLM rejected it"):
         generate([user("hello")], structured_outputs={"regex": "(unclosed"})
 
 

@@ -125,11 +125,11 @@ def test_a_damaged_batch_is_computed_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changed", "said"),
     [
-        ({"settings": {"temperature": 0.7, "seed": 1}}, "temperature was 0.0 and is 0.7"),
+        ({"settings": {"temperature": 0.7, "seed": 1}}, "temperature was 0.0 and is now 0.7"),
         ({"input": {"a.jsonl": "1", "b.jsonl": "3"}}, "b.jsonl has changed in the input"),
         ({"input": {"a.jsonl": "1"}}, "b.jsonl is missing in the input"),
         ({"input": {"a.jsonl": "1", "b.jsonl": "2", "c.jsonl": "3"}}, "c.jsonl is new in the input"),
-        ({"input": {"b.jsonl": "2", "a.jsonl": "1"}}, "the order of the input has changed"),
+        ({"input": {"b.jsonl": "2", "a.jsonl": "1"}}, "the input order has changed"),
     ],
 )
 @pytest.mark.parametrize("done", [True, False])
@@ -155,13 +155,13 @@ def test_a_run_that_replaces_results_keeps_them_until_it_is_complete(tmp_path: P
     before = output.read_bytes()
     with ResultLog(str(output), other, overwrite=True) as result_log:
         result_log.add(next(missing(result_log, [3], 2)))
-    with pytest.raises(RunDirError, match="seed was 2 and is 1"):
+    with pytest.raises(RunDirError, match="seed was 2 and is now 1"):
         finish(output)
     assert output.read_bytes() == before
     with ResultLog(str(output), other) as result_log:
         assert result_log.list_finished_ranges(0) == [(0, 2)]
     assert finish(output, other, sizes=(3,)).totals.rows == 3
-    with pytest.raises(RunDirError, match="seed was 2 and is 1"):
+    with pytest.raises(RunDirError, match="seed was 2 and is now 1"):
         finish(output)
     output.unlink()
     assert not finish(output).is_finished
@@ -202,7 +202,7 @@ def test_missing_rows_are_no_finished_run(tmp_path: Path) -> None:
         first, _, last = missing(result_log, [5], 3)
         result_log.add(first)
         result_log.add(last)
-        with pytest.raises(RunDirError, match="rows of 1 file are missing"):
+        with pytest.raises(RunDirError, match="rows from 1 file are missing"):
             result_log.finish([0])
     assert not (tmp_path / "out.jsonl").exists()
 
@@ -242,7 +242,7 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
     assert list(_read_rows(output)) == [row(0, number) for number in range(3)]
     with open_on("second") as result_log:
         assert result_log.is_finished
-    with pytest.raises(RunDirError, match="has results of a different run"):
+    with pytest.raises(RunDirError, match="has results from a different run"):
         open_on("second", other_run)
     parse_path(output).delete()
     for machine in ("first", "second"):
@@ -302,7 +302,7 @@ except DataError as error:
     command = [sys.executable, "-c", program, str(tmp_path / "out.jsonl"), str(size)]
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
     done = subprocess.run(command, capture_output=True, text=True, env=environment, timeout=60)
-    assert "cannot be written: File too large. Free disk space" in done.stdout, done.stderr
+    assert "cannot be written: File too large. Free up disk space" in done.stdout, done.stderr
     with ResultLog(str(tmp_path / "out.jsonl"), RUN) as result_log:
         rows = result_log.totals.rows
         assert size <= rows < 10 * size
@@ -334,5 +334,5 @@ def test_arguments_of_the_engine_that_affect_no_completion_may_change() -> None:
     free = {"max_num_seqs": 8, "gpu_memory_utilization": 0.5, "tensor_parallel_size": 2, "kv_cache_memory_bytes": 9}
     assert describe_fingerprint_changes(of(), of(**free)) == []
     assert describe_fingerprint_changes(of(quantization="fp8"), of(**free)) == [
-        'engine was {"quantization": "fp8"} and is {}'
+        'engine was {"quantization": "fp8"} and is now {}'
     ]

@@ -190,7 +190,7 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     exported = AutoTokenizer.from_pretrained(one.export_dir)
     messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]
     assert exported.apply_chat_template(messages, tokenize=False) == "<|endoftext|>hiyes<|endoftext|>"
-    with pytest.raises(DataError, match="and the tokenizer has no chat template"):
+    with pytest.raises(DataError, match="but the tokenizer has no chat template"):
         in_process.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
 
 

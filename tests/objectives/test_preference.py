@@ -291,7 +291,7 @@ def test_a_custom_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, 
     assert len(expected) == 6
     assert losses("own", f"objective.function={tmp_path}/own.py:nll") == pytest.approx(expected, rel=1e-5)
     with pytest.raises(
-        ConfigError, match=r"own\.py:mean returned .* log-probabilities\. Return a tensor with the loss"
+        ConfigError, match=r"own\.py:mean returned .* log-probabilities\. Return a tensor with one loss"
     ):
         losses("mean", f"objective.function={tmp_path}/own.py:mean")
     with pytest.raises(ConfigError, match=r"objective\.function excludes loss\.label_smoothing"):

@@ -185,7 +185,7 @@ def test_images_for_gemma_4_are_refused_when_rows_are_tokenized(published: Publi
         return sum(len(rows.tokenize(raw)) for raw in read_files([0], files, section))
 
     assert count_rows(Path(__file__).parents[2] / "examples/data/identity_eval.json") > 0
-    with pytest.raises(ModelError, match="gemma: raylm cannot train or score models of the type gemma4 on images"):
+    with pytest.raises(ModelError, match="gemma: raylm cannot train or score gemma4 models on images"):
         count_rows(write_data(tmp_path, 2))
 
 

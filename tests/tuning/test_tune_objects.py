@@ -103,7 +103,7 @@ def test_what_cannot_be_translated_is_refused(overrides: dict[str, Any], message
 
 
 def test_datasets_of_a_space_are_paths() -> None:
-    with pytest.raises(ConfigError, match="a search space cannot have objects as datasets"):
+    with pytest.raises(ConfigError, match="a search space cannot use Python objects as datasets"):
         raylm.sweep(SWEEP, {"space.data.train": tune.choice(["a.jsonl", [{"text": "a row"}]])})
     for paths in (tune.choice(["a.jsonl"]), [{"choice": ["a.jsonl"]}]):
         assert not load_with_objects(SweepConfig, SWEEP, {"space.data.train": paths}).objects

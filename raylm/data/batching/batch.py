@@ -1,4 +1,4 @@
-"""Micro-batches as tensors. The sequences of a micro-batch are concatenated, so the batch dimension is always 1."""
+"""Micro-batches as tensors. Sequences are concatenated, so the batch dimension is always 1."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RolloutInputs:
-    """The inputs of a policy gradient loss for each label of a batch, in order. All are (loss_tokens,) fp32.
+    """Per-label inputs to a policy gradient loss, in label order. All are (loss_tokens,) fp32.
 
     log_probs: log-probability under the policy that generated the rollout.
     advantages: advantage of the rollout.
@@ -47,11 +47,11 @@ class PackedBatch:
     seq_lengths: Tensor
     """(sequences,) int64, always on the CPU."""
     loss_tokens: int
-    """Number of labels without IGNORE_INDEX."""
+    """Number of labels other than IGNORE_INDEX."""
     step: int = 0
-    """Training: number of the step."""
+    """Training: the step number."""
     eval_set: int = 0
-    """Evaluation: index of the evaluation set. Training does not read it."""
+    """Evaluation: the validation set's index. Unused in training."""
     rows: np.ndarray = field(default_factory=lambda: np.zeros(0, ROW_ORIGIN))
     """Training: (rows,) where each sequence or pair comes from. Online RL: step, and index of the rollout."""
     digests: np.ndarray = field(default_factory=lambda: np.zeros(0, np.uint64))
@@ -64,10 +64,10 @@ class PackedBatch:
     rollout_inputs: RolloutInputs | None = None
     """Policy gradients: log-probabilities, advantages and weights of the labels."""
     images: dict[str, Tensor] = field(default_factory=dict)
-    """Vision-language models: further arguments with the pixels of all images. Empty if there are none."""
+    """Vision-language models: extra model inputs that hold the pixels. Empty without images."""
     group: "ProcessGroup | None" = None
-    """Sequence parallelism: process group of the ranks among which the tokens are split
-    (training/strategies/sequence_parallel.py). seq_lengths are those of the full batch."""
+    """Sequence parallelism: the process group that the tokens are split across
+    (training/strategies/sequence_parallel.py). seq_lengths still describes the full batch."""
 
     @property
     def num_tokens(self) -> int:
@@ -81,7 +81,7 @@ class PackedBatch:
 
     @property
     def num_pairs(self) -> int:
-        """Number of rows that consist of two sequences: preference pairs, or rows of KTO."""
+        """Number of two-sequence examples: preference pairs or KTO examples."""
         return len(self.margins_or_labels)
 
     def to(self, device: torch.device) -> "PackedBatch":
@@ -89,7 +89,7 @@ class PackedBatch:
         return self._copy(lambda tensor: tensor.to(device, non_blocking=True))
 
     def pin_memory(self) -> "PackedBatch":
-        """Copies the batch to page-locked memory. The host does not wait for copies from there to a GPU."""
+        """Copies the batch to pinned memory, so that transfers to a GPU don't block the host."""
         return self._copy(Tensor.pin_memory)
 
     def _copy(self, copy: Callable[[Tensor], Tensor]) -> "PackedBatch":
@@ -132,7 +132,7 @@ def make_empty_batch() -> PackedBatch:
 
 
 def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
-    """Adds the sequences and the images of another batch to a batch without images, for a forward pass."""
+    """Appends another batch's sequences and images to a text-only batch, for a forward pass."""
     return replace(
         batch,
         input_ids=torch.cat([batch.input_ids, others.input_ids], dim=-1),
@@ -145,7 +145,7 @@ def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:
 
 
 def keep_first_sequences(batch: PackedBatch) -> PackedBatch:
-    """Removes the second sequence of each row from a batch on the CPU with two sequences per row."""
+    """Drops the second sequence of each pair. The batch must be on the CPU."""
     if not batch.num_pairs:
         return batch
     lengths = batch.seq_lengths

@@ -22,7 +22,7 @@ from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.table import SourceWeights
 
 PACKED_TOGETHER = 4096
-"""Number of sequences that are packed together. More need less padding, fewer shuffle better."""
+"""Number of sequences packed as a group. Larger groups waste less space, while smaller ones shuffle better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ def plan_epoch(
     epoch: int,
     weights: SourceWeights | None = None,
 ) -> EpochPlan:
-    """Plans the packed sequences of an epoch. Each sequence is used once, or as often as its weight says.
+    """Plans an epoch's packed sequences. Each sequence is used once, unless its weight says otherwise.
 
     lengths: (n,) see `TokenTable.unit_lengths`. A unit longer than max_seq_len is a packed sequence of its own.
     The result depends only on the arguments.
@@ -135,7 +135,7 @@ def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
 
 
 def join_sequences(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-    """Returns the columns of a micro-batch: its sequences one after the other, without padding.
+    """Concatenates sequences into a micro-batch's columns, without padding.
 
     input_ids: (tokens,) int32. labels: (tokens,) int32, the next token of the sequence, IGNORE_INDEX where it carries
     no loss. seq_lengths: (sequences,) int32. A micro-batch without sequences gets one token without loss, because all

@@ -1,4 +1,4 @@
-"""Plans and reads micro-batches and decodes their images in threads, ahead of the training step.
+"""Prefetches micro-batches: background threads plan them, read them and decode their images.
 
 Each worker decodes its own images, because pixels need many times the memory of a JPEG file. Almost all of the time is
 spent in Pillow and NumPy, where threads run in parallel.
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from transformers import ProcessorMixin
 
 THREADS = 4
-"""Number of a worker's threads that read micro-batches."""
+"""Number of prefetch threads per worker."""
 STEPS_AHEAD = 1
-"""More would hold many decoded images in memory."""
+"""Kept low because decoded images take a lot of memory."""
 MODEL_INPUTS = ("pixel_values", "pixel_attention_mask", "image_grid_thw")
 
 PlanPasses = Callable[[StepRows], Sequence[Pass]]
@@ -86,7 +86,7 @@ class BatchReader:
         return batch.pin_memory() if torch.cuda.is_available() else batch
 
     def load_pixels(self, images: list[str]) -> dict[str, Tensor]:
-        """Returns the model's inputs for the images of a batch; an empty dictionary without images.
+        """Returns the model inputs for a batch's images, or an empty dict if there are none.
 
         images: URIs as `load_image` accepts them. Raises DataError if an image cannot be read or has changed.
         """
@@ -103,7 +103,7 @@ class BatchReader:
         return {name: inputs[name] for name in MODEL_INPUTS if name in inputs}
 
     def make_blank_image_batch(self) -> PackedBatch:
-        """Returns a batch with the tokens and the pixels of a small image, without labels."""
+        """Returns an unlabeled batch with a small image's tokens and pixels."""
         from PIL import Image
 
         from raylm.data.formats.images import get_placeholder_token

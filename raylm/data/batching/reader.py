@@ -1,4 +1,4 @@
-"""The rows of each step. Every worker reads them from the windows in Ray's object store, from any step on."""
+"""Reads each step's rows from the windows in Ray's object store. A worker can start at any step."""
 
 import math
 import threading
@@ -17,11 +17,11 @@ from raylm.data.tokenization.table import TokenTable, gather_examples, join_tabl
 from raylm.errors import DataError
 
 FetchWindow = Callable[[int, int], Window]
-"""Returns a window by its epoch and its number. Raises DataError."""
+"""Returns a window, given its epoch and number. Raises DataError."""
 
 
 class StepRows(NamedTuple):
-    """The stored rows of a step, on all ranks. `gather_sequences` returns their tokens.
+    """A step's stored rows, across all ranks. `gather_sequences` returns their tokens.
 
     rows: (n,) indices in the table.
     packed_sizes: (packed sequences,) the number of consecutive rows in each packed sequence.
@@ -58,9 +58,9 @@ class _PlacedWindow(NamedTuple):
 
 
 class StepReader:
-    """Finds the sequences of any step from a window on. Several threads can use it.
+    """Looks up any step's sequences, starting from a given window. Thread-safe.
 
-    It keeps the windows of the last step, and fetches the next one in a thread.
+    It keeps the latest step's windows and prefetches the next window in a thread.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class StepReader:
 
         table: the first window.
         fetch: for the windows that `order` has not planned.
-        start: of a window that does not begin after the first step that is read. Default: the start of the run.
+        start: a window that begins at or before the first step to read. Defaults to the start of the run.
         """
         self.order = order
         self._table = table
@@ -82,7 +82,7 @@ class StepReader:
         self._lock = threading.Lock()
 
     def find_start(self, step: int) -> WindowStart:
-        """Returns the start of the last known window that does not begin after a step. Reads nothing."""
+        """Returns the start of the last known window that begins at or before a step. Reads nothing."""
         position = step * self.order.global_batch_size
         return self._starts[max(0, bisect_right(self._starts, position, key=attrgetter("position")) - 1)]
 

@@ -1,6 +1,6 @@
-"""The order of a run: which packed sequences each step reads.
+"""A run's data order: which packed sequences each step reads.
 
-A run is one list of packed sequences: those of each window of the first epoch, then those of the second epoch, and so
+A run is one list of packed sequences: the first epoch's, window by window, then the second epoch's, and so
 on. Packed sequence n belongs to step n // global_batch_size, so global batch k depends only on (data, seed, epoch, k).
 A step can span two windows. Only the last step of an epoch may be smaller. It is not filled from the next epoch, so
 that each epoch uses every sequence exactly once.
@@ -17,10 +17,10 @@ from raylm.data.tokenization.table import SourceWeights, TokenTable
 
 
 class WindowStart(NamedTuple):
-    """Where a window begins in a run. A checkpoint stores it, so that a resumed run reads no earlier window.
+    """Where a window begins in a run. Checkpoints store it, so a resumed run can skip earlier windows.
 
-    window: number of the window in the epoch.
-    position: number of packed sequences of the run before it, including the empty ones at the ends of epochs.
+    window: the window's number within the epoch.
+    position: how many packed sequences precede it in the run, including empty ones at the end of an epoch.
     """
 
     epoch: int = 0
@@ -29,7 +29,7 @@ class WindowStart(NamedTuple):
 
 
 class Window(NamedTuple):
-    """The sequences of a window, and their order in one epoch."""
+    """A window's sequences and their order in one epoch."""
 
     table: TokenTable
     plan: EpochPlan
@@ -64,26 +64,26 @@ class BatchOrder:
     """The length of a run, and the order of its first window."""
 
     epochs: tuple[EpochPlan, ...]
-    """The first window in each epoch. With several windows only in the first epoch: the feeder plans all others."""
+    """The first window of each epoch. Multi-window data lists only the first epoch, and the feeder plans the rest."""
     global_batch_size: int
     num_steps: int
     """Number of steps, limited by `max_steps`."""
     steps_per_epoch: tuple[int, ...]
-    """Number of global batches of each epoch, including a smaller last one. See `is_estimated`."""
+    """Number of global batches in each epoch, including a final partial batch. See `is_estimated`."""
     num_windows: int = 1
     is_estimated: bool = False
     """Whether `steps_per_epoch` is estimated from the first window, because the others have not been read."""
     num_epochs: int | None = None
-    """Number of epochs after which the data end, if it is not certain that they have `num_steps`."""
+    """The epoch limit, set when the data might run out before `num_steps`."""
 
     @property
     def needs_feeder(self) -> bool:
-        """Whether the run has steps after those of `epochs`."""
+        """Whether the run continues past the steps in `epochs`."""
         return self.num_windows > 1 and self.epochs[0].num_packed_sequences < self.num_steps * self.global_batch_size
 
     def compute_mean_per_step(self, amounts: np.ndarray) -> float:
-        """Returns the mean sum in a global batch of the first window. amounts: (n,) a number for each of its sequences,
-        such as the length."""
+        """Returns the average total per global batch in the first window. amounts: (n,) one value per sequence, such as
+        its length."""
         plan = self.epochs[0]
         num_steps = plan.num_packed_sequences / self.global_batch_size
         if self.num_windows == 1:

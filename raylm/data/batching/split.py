@@ -1,4 +1,4 @@
-"""Splits off a validation set (`data.eval_ratio`), and selects a part of the remaining rows (`data.train_ratio`).
+"""Splits off a validation set (`data.eval_ratio`) and subsamples the remaining rows (`data.train_ratio`).
 
 A row is held out if the hash of its prompt (data/formats/hashes.py) is in the lowest `eval_ratio` of all hash values.
 So all completions of a prompt land on the same side, and stay there in other runs and as the data grows. The cost: the
@@ -65,7 +65,7 @@ def select_held_out(
 
 
 def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:
-    """Returns (n,) bool: True for the sequences of `ratio` of the rows of each dataset in a window.
+    """Returns an (n,) bool mask over a window's sequences that selects `ratio` of each dataset's rows.
 
     The rows get a random order that does not depend on `ratio`, so a smaller part is contained in a larger one. Copies
     of a row are selected independently, as they would be in a smaller collection of the same data.

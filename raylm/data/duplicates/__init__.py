@@ -1,5 +1,5 @@
-"""Finds rows that nearly repeat other rows (docs/data.md#near-duplicates).
+"""Finds near-duplicate rows (docs/data.md#near-duplicates).
 
-texts.py extracts the prompt of a row, words.py selects its words that are compared, and minhash.py compares them.
-datasets.py reads the rows of datasets, and search.py has the search that `raylm data stats` and `raylm evaluate` use.
+texts.py extracts a row's prompt, words.py picks the words to compare, and minhash.py compares them. datasets.py reads
+the rows, and search.py implements the search behind `raylm data stats` and `raylm evaluate`.
 """

@@ -1,6 +1,6 @@
-"""Reads the texts of datasets from their pieces, and computes their signatures: in this process, or with Ray Data.
+"""Computes MinHash signatures for dataset rows, either in this process or with Ray Data.
 
-Only the signatures of all rows are kept. The text of a row is read again if it is needed.
+Only the signatures stay in memory. A row's text is reread when needed.
 """
 
 import tempfile
@@ -57,7 +57,7 @@ def open_texts(
 ) -> Iterator["DatasetTexts"]:
     """Yields the rows that training would read from the files. Raises DataError and ClusterError.
 
-    address: of the Ray cluster, which only large data need.
+    address: the Ray cluster, used only for large datasets.
     """
     with (
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
@@ -67,7 +67,7 @@ def open_texts(
 
 
 class DatasetTexts:
-    """The rows of some datasets, without the malformed ones. All methods raise DataError if a file has changed."""
+    """The well-formed rows of one or more datasets. All methods raise DataError if a file has changed."""
 
     def __init__(self, source: PieceSource) -> None:
         self._source = source
@@ -85,13 +85,13 @@ class DatasetTexts:
         return samples
 
     def read_rows(self, keys: np.ndarray | None = None) -> list[ComparedRow]:
-        """Returns the rows with these keys, or all rows, in the order of the files. The id of a row is its key."""
+        """Returns the rows with these keys, or all rows, in file order. A row's id is its key."""
         if keys is not None:
             return self._parse(self._source.read_rows(self.pieces, keys))
         return [row for read in self._source.read_pieces(self.pieces) for row in self._parse(parse_piece(*read))]
 
     def get_file(self, key: int) -> SourceFile:
-        """Returns the file of a row."""
+        """Returns the file that a row came from."""
         return self.files[key >> 32]
 
     def sign(self, shared: SharedText) -> SignedRows:

@@ -13,8 +13,8 @@ from raylm.data.duplicates.texts import RowText
 from raylm.data.duplicates.words import SharedText, compute_shingles
 
 MIN_SIMILARITY = 0.6
-"""Jaccard similarity of the shingles from which a row nearly repeats another one. Two texts have it if about one word
-in ten is different. Its estimate has a standard deviation of 0.04."""
+"""The Jaccard similarity of shingles at which two rows count as near duplicates: about one word in ten differs. The
+estimate has a standard deviation of 0.04."""
 SIGNATURE_BYTES = 128
 NO_MATCH = -1
 _MAX_CANDIDATES = 4
@@ -25,7 +25,7 @@ _INDEX_BITS = np.uint64(32)
 
 
 def compute_signatures(texts: Sequence[RowText], shared: SharedText) -> np.ndarray:
-    """Returns (rows, SIGNATURE_BYTES) uint8. The fraction of equal bytes of two rows estimates their similarity."""
+    """Returns (rows, SIGNATURE_BYTES) uint8. The fraction of matching bytes estimates two rows' similarity."""
     from rensa import RMinHash
 
     shingles = compute_shingles(texts, shared)
@@ -39,7 +39,7 @@ def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) ->
     """Returns (rows,) int64: for each row the index of an original that it nearly repeats, or NO_MATCH.
 
     signatures, originals: from `compute_signatures`. Without originals, each row is compared with the rows before it.
-    Rows are compared if they have the same four bytes in one of 32 bands. Of the pairs at MIN_SIMILARITY, 99 % have.
+    Rows are compared if any of their 32 four-byte bands match, which catches 99% of pairs at MIN_SIMILARITY.
     """
     is_within = originals is None
     if originals is None:

@@ -1,4 +1,4 @@
-"""Searches training rows for near duplicates: of each other, and of evaluation rows and the questions of tasks."""
+"""Finds near duplicates within the training data, and between it and evaluation rows or task questions."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +19,7 @@ _EXAMPLE_CHARS = 100
 
 @dataclass(frozen=True, slots=True)
 class DuplicateExample:
-    """A row and the row that it nearly repeats, each with its position and the beginning of its compared text."""
+    """A near duplicate and its original, each with its position and the start of the compared text."""
 
     where: str
     text: str
@@ -36,7 +36,7 @@ class NearDuplicates:
     """The rows that nearly repeat a training row.
 
     num_rows: number of rows that were checked.
-    ids: those of the near duplicates, ascending.
+    ids: the near duplicates' ids, ascending.
     problem: why the rows were not checked. Empty if they were.
     exact_ids: ids of the evaluation rows that equal a training row, including its completion.
     """
@@ -53,7 +53,7 @@ class NearDuplicates:
 
     @classmethod
     def from_error(cls, error: RaylmError) -> "NearDuplicates":
-        """Returns the result of a search that an error has prevented."""
+        """Returns the result for a search that couldn't run."""
         return cls(problem=f"{error.where}: {error.problem}")
 
 
@@ -66,7 +66,7 @@ def describe_count(count: int | None, num_rows: int, original: str, problem: str
 
 
 class DuplicateSearch:
-    """The signatures of all rows of the training datasets. Methods raise DataError if a file has changed."""
+    """Holds the signatures of all training rows. Methods raise DataError if a file has changed."""
 
     def __init__(self, texts: DatasetTexts, tasks: Iterable[Sequence[ComparedRow]] = ()) -> None:
         """Reads all rows. Raises DataError and ClusterError.
@@ -92,9 +92,9 @@ class DuplicateSearch:
         return NearDuplicates(len(matches), signed.keys[duplicates].tolist(), examples)
 
     def find(self, rows: Sequence[ComparedRow], keys: np.ndarray | None = None) -> NearDuplicates:
-        """Returns those of `rows` that nearly repeat a training row. keys: the training rows. Default: all."""
+        """Returns the `rows` that nearly repeat a training row. keys: the training rows to search (default: all)."""
         if not rows or not self._kinds:
-            return NearDuplicates(problem="there is no row to compare.")
+            return NearDuplicates(problem="there are no rows to compare.")
         if not {row.text.is_tokens for row in rows} <= self._kinds:
             return NearDuplicates(problem="rows of token ids cannot be compared with rows of text.")
         signed = self._select(keys)

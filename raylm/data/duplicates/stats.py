@@ -1,4 +1,4 @@
-"""The near duplicates in `raylm data stats`: within data.train, and between its rows and those of evaluations."""
+"""Counts near duplicates for `raylm data stats`, within data.train and against evaluation data."""
 
 from collections.abc import Mapping, Sequence
 
@@ -13,7 +13,7 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ClusterError, RaylmError
 
 TRAIN = "data.train"
-"""Name of the near duplicates within the training data."""
+"""The result key for near duplicates within the training data."""
 
 
 def count_near_duplicates(
@@ -28,7 +28,7 @@ def count_near_duplicates(
 
     Rows that cannot be read, and a cluster that cannot be reached, give a result with a `problem`.
 
-    files: those of data.train.
+    files: the data.train files.
     table: their usable rows. None for the prompts of online training: all are compared, and none is held out.
     tasks: name -> questions, or the error of reading them.
     address: `cluster.address`.

@@ -1,7 +1,7 @@
-"""The text of a row that is compared with other rows: its prompt, without the system prompt.
+"""Extracts the text used to compare rows: the prompt, without the system prompt.
 
-Completions are not compared. Different questions often get the same canned completion, and a question that the model
-has seen is not new if its completion has other words.
+Completions are ignored. Different questions often share a canned completion, and rewording the completion doesn't make
+a question new to the model.
 """
 
 import hashlib
@@ -26,7 +26,7 @@ class RowText:
     prompt: all user messages, or all of a plain text.
     completion: all other turns, with their tool calls. It is compared only in place of a prompt that is empty or fixed
     (words.py).
-    images: absolute paths or URLs of the row's images. Rows with other images are different rows.
+    images: absolute paths or URLs of the row's images. Rows with different images never match.
     is_tokens: whether the row has only token ids. The texts then have these as words.
     system: the system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
     """
@@ -54,7 +54,7 @@ class ComparedRow:
 
 
 def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> RowText | None:
-    """Returns the texts of a row of any format, whose completion can be missing. Returns None if it is malformed."""
+    """Returns a row's texts, or None if it's malformed. Any format works, and the completion is optional."""
     if raw.text is None:
         return None
     format_name = choose_prompt_format(file.format, raw.format, file.columns)

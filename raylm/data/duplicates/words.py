@@ -1,7 +1,7 @@
-"""Converts the texts of rows to the sets that are compared: hashes of three consecutive words (shingles).
+"""Turns a row's text into shingles for comparison. A shingle is a hash of three consecutive words.
 
-An instruction that many prompts share would make all of them similar, so it is removed first. It is found in a sample,
-before the rows are read. So the set of a row does not depend on the rows that are processed with it.
+An instruction shared by many prompts would make them all look alike, so it's removed first. It's detected up front from
+a sample, so a row's shingles don't depend on which rows are processed with it.
 """
 
 import re
@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from raylm.data.duplicates.texts import RowText
 
 SAMPLE_ROWS = 1000
-"""Number of rows of a dataset in which its shared text is searched."""
+"""Number of rows sampled from each dataset to detect shared text."""
 _UNSPACED = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
 """Scripts without spaces between words: Thai, Lao, Tibetan, Burmese, Khmer, Japanese and Chinese."""
 _WORD = re.compile(rf"""[^\W{_UNSPACED}]+|[^\s.,;:!?"'‘’“”。，、；：！？\ud800-\udfff]""")
@@ -36,7 +36,7 @@ _FACTOR = np.uint64(0x9E3779B97F4A7C15)
 
 @dataclass(frozen=True, slots=True)
 class SharedText:
-    """Text that many rows of a dataset have.
+    """Text shared by many rows in a dataset.
 
     universal: uint64, shingles of nearly all different prompts. Their words are never compared.
     frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long instruction
@@ -72,7 +72,7 @@ class RowHashes:
 
     @property
     def rows(self) -> np.ndarray:
-        """The row of each value."""
+        """The row that each value belongs to."""
         return np.repeat(np.arange(len(self.counts)), self.counts)
 
     def count(self, is_selected: np.ndarray) -> np.ndarray:
@@ -81,7 +81,7 @@ class RowHashes:
 
 
 def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequence[RowText]] = ()) -> SharedText:
-    """Returns the text that many rows of any of the datasets have, and the templates of tasks.
+    """Returns the text shared by many rows of any one dataset, plus the tasks' templates.
 
     datasets: the training rows of each, or a sample of them. Evaluation rows must not be among them: several copies of
     one training row would look like an instruction, and none would be found.
@@ -108,7 +108,7 @@ def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequ
 
 
 def compute_shingles(texts: Sequence[RowText], shared: SharedText) -> RowHashes:
-    """Returns the shingles of the compared words of rows. Each row has at least two."""
+    """Returns the shingles of each row's compared words, at least two per row."""
     words = _hash_words([shared.select_text(text) for text in texts])
     is_compared = _find_compared_words(words, shared)
     shingles = _build_shingles(RowHashes(words.values[is_compared], words.count(is_compared)))
@@ -129,8 +129,8 @@ def remove_shared_start(text: RowText, shared: SharedText) -> str:
 
 
 def draw_sample(total: int, count: int) -> list[int]:
-    """Returns at most `count` indices below `total`, ascending. They are random, because rows can alternate between
-    kinds, but the same in each call."""
+    """Returns up to `count` ascending indices below `total`. The sample is reproducible, but random because a dataset
+    may alternate between kinds of rows."""
     return sorted(np.random.default_rng(0).choice(total, min(total, count), replace=False).tolist())
 
 
@@ -159,7 +159,7 @@ def _hash_words(texts: Sequence[str]) -> RowHashes:
 
 
 def _build_shingles(words: RowHashes) -> RowHashes:
-    """Returns the shingles of words. Two empty words separate the rows, so each word is in three shingles, also at the
+    """Returns the shingles of words. Two empty words separate the rows, so each word is in three shingles, even at the
     ends of a text, and a row has two more shingles than words."""
     padded = np.zeros(len(words.values) + 2 * len(words.counts) + 2, np.uint64)
     padded[_locate_first_shingles(words) + 2] = words.values

@@ -1,4 +1,4 @@
-"""Guesses which column of a dataset is which part of a conversation, from the names and values in some rows.
+"""Guesses how a dataset's columns map to a conversation, based on their names and sample values.
 
 The result is only a guess. data/sources/advice.py tests it on the rows before a user sees it.
 """
@@ -51,7 +51,7 @@ _LABEL = "label"
 def suggest_columns(rows: Rows, prompt_use: PromptUse | None = None) -> dict[str, str | tuple[str, ...]]:
     """Returns the likely `columns` of a dataset, without keys that already have the right name.
 
-    rows: examples as the files have them.
+    rows: raw examples from the files.
     prompt_use: set if the rows are used as prompts, and need no completion.
     """
     values = _find_longest_values(rows)

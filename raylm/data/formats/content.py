@@ -1,7 +1,7 @@
-"""Distinguishes the columns of a row that have content from metadata such as ids, sources, categories and scores.
+"""Tells content columns apart from metadata such as ids, sources, categories and scores.
 
-The name decides if it is clear (`context`, `prompt_id`). Otherwise the value decides: messages and sentences are
-content. Both are guesses, so a dataset is judged by many rows (`is_frequent`), and the user can overrule the result.
+A clear name (`context`, `prompt_id`) settles it. Otherwise, messages and sentences count as content. Both rules are
+heuristics, so a dataset is judged on many rows (`is_frequent`), and the user can override the result.
 """
 
 import re
@@ -24,7 +24,7 @@ COMPLETION = "completion"
 CHOSEN = "chosen"
 REJECTED = "rejected"
 OTHER = "other"
-"""The parts of a conversation that a column can have. PROMPT is the last user turn."""
+"""The roles a column can play in a conversation. PROMPT is the last user turn."""
 PROMPT_PARTS = (SYSTEM, TOOLS, HISTORY, CONTEXT, PROMPT)
 COMPLETION_PARTS = (REASONING, COMPLETION, CHOSEN, REJECTED)
 LABEL_COLUMNS = ("label", "kto_tag")
@@ -70,7 +70,7 @@ _SHORT_METADATA = "source sources title topic topics subject section note notes 
 _SENTENCE_WORDS = ("source", "note", "comment")
 """Those of `_SHORT_METADATA` in which a sentence is content, such as a text to translate or to classify."""
 HEADING_WORDS = ("title", "subject")
-"""Those of `_SHORT_METADATA` in which a question is content."""
+"""The `_SHORT_METADATA` names that count as content when they hold a question."""
 _SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"
 """Words that make `chosen` and `rejected` after them metadata, as in `model_chosen`."""
 _OTHER_SYSTEMS = (("source", "system"), ("target", "system"), ("operating", "system"))
@@ -116,7 +116,7 @@ class ColumnName:
 
     @property
     def names_images(self) -> bool:
-        """Whether the name has a word for images."""
+        """Whether the name refers to images."""
         return not _IMAGE_WORDS.isdisjoint(self.stem)
 
 
@@ -131,7 +131,7 @@ class UsedTexts:
 
 @dataclass(frozen=True, slots=True)
 class PromptUse:
-    """How rows are used that are read as prompts.
+    """How a row's columns are used when it's read as a prompt.
 
     reward_columns: columns that reward functions name as arguments; None if an environment or an agent gets all.
     has_kwargs: whether a reward function gets the other columns too. Most do not read them, so this is no reason to
@@ -150,7 +150,8 @@ class PromptUse:
         return self.has_kwargs and not is_for_prompt and not (has_content and _MEDIA_WORDS & set(meaning.stem))
 
     def may_omit(self, column: str) -> bool:
-        """Returns whether a column with content need not be in the prompt. The model generates the completions."""
+        """Returns whether a content column can be left out of the prompt, given that the model writes the
+        completion."""
         meaning = read_name(column)
         if self.uses(column, has_content=True) or meaning.part in COMPLETION_PARTS:
             return True
@@ -160,7 +161,7 @@ class PromptUse:
 
 
 NO_REWARDS = PromptUse(frozenset())
-"""Use of prompts without reward functions, so that their other columns are not read."""
+"""For prompts without reward functions, where nothing reads the other columns."""
 
 
 @lru_cache(maxsize=4096)
@@ -191,7 +192,7 @@ def read_name(name: str) -> ColumnName:
 
 
 def is_content(name: str, value: JsonValue) -> bool:
-    """Returns whether the value of a column looks like a part of a conversation or of a text."""
+    """Returns whether a column's value looks like part of a conversation or document."""
     meaning = read_name(name)
     if isinstance(value, int | float):
         return meaning.stem == ("answer",)
@@ -218,7 +219,7 @@ def is_content(name: str, value: JsonValue) -> bool:
 
 
 def is_media(name: str, value: JsonValue) -> bool:
-    """Returns whether a column has images, videos or audio: as names of files, or as the objects of the hub."""
+    """Returns whether a column holds images, video or audio, as file names or Hub media objects."""
     if _MEDIA_WORDS.isdisjoint(read_name(name).stem):
         return False
     value = parse_container(value)
@@ -228,16 +229,16 @@ def is_media(name: str, value: JsonValue) -> bool:
 
 
 def is_label(name: str, value: JsonValue, completions: Iterable[str]) -> bool:
-    """Returns whether a value of one of LABEL_COLUMNS marks completions as good or bad. Next to a short completion such
-    as "positive", a `label` of 0 or 1 is the number of a class."""
+    """Returns whether a value in one of LABEL_COLUMNS rates the completion as good or bad. Next to a short completion
+    such as "positive", a `label` of 0 or 1 is a class index instead."""
     if is_boolean(value):
         return True
     return value in (0, 1, "0", "1") and (name != "label" or any(map(_is_prose, completions)))
 
 
 def is_repeated(name: str, value: JsonValue, used: UsedTexts) -> bool:
-    """Returns whether the used texts contain the value of a column, or the value is the same row in another form, such
-    as the column `text` of Alpaca."""
+    """Returns whether a column's value is already in the used texts, or just restates the row, as Alpaca's `text`
+    column does."""
     part = read_name(name).part
     used_texts = [*used.prompt, *used.completions]
     if isinstance(value, str) and not used.is_plain and part not in PROMPT_PARTS:
@@ -257,18 +258,18 @@ def is_repeated(name: str, value: JsonValue, used: UsedTexts) -> bool:
 
 
 def is_frequent(num_with_content: int, num_with_value: int) -> bool:
-    """Returns whether a column has content in enough of the rows in which it has a value. Some names and categories are
-    as long as a sentence."""
+    """Returns whether enough of a column's non-empty values look like content. The occasional name or category is as
+    long as a sentence."""
     return num_with_content > 0 and 3 * num_with_content >= num_with_value
 
 
 def is_boolean(value: JsonValue) -> bool:
-    """Returns whether a value is true or false, also as text in a CSV file."""
+    """Returns whether a value is a boolean, including one stored as text in a CSV file."""
     return isinstance(value, bool) or (isinstance(value, str) and value.lower() in ("true", "false"))
 
 
 def has_value(value: object) -> bool:
-    """Returns False for null, blank text, and empty lists and objects, also as JSON text."""
+    """Returns False for null, blank text, and empty lists and objects, even when JSON-encoded."""
     if isinstance(value, str):
         return value.strip() not in ("", "[]", "{}")
     return value not in (None, [], {})
@@ -282,7 +283,7 @@ def is_messages(value: JsonValue) -> bool:
 
 
 def format_completion(value: JsonValue, key: str) -> JsonValue:
-    """Returns a number, an object or a list as JSON text, and null and messages unchanged.
+    """Serializes a number, object or list as JSON. Null and messages are returned unchanged.
 
     Raises RowProblem for an object that only wraps the real completion.
     """
@@ -303,7 +304,7 @@ def parse_container(value: JsonValue) -> JsonValue:
 
 
 def flatten_texts(value: JsonValue | Sequence[Any]) -> Iterator[str]:
-    """Yields the texts and numbers in a JSON value as text. Of messages, it yields only the content."""
+    """Yields the strings and numbers in a JSON value as text. For messages, it yields only the content."""
     if isinstance(value, Mapping):
         keys = ("content", "value") if _is_message(value) else value.keys() - {"type"}
         yield from flatten_texts([value.get(key) for key in keys])

@@ -1,11 +1,10 @@
-"""Images of dataset rows.
+"""Validates and loads the images in dataset rows.
 
-An image becomes a tensor only in its training step. A tokenized row has the paths or URLs of its images, and its
-length follows from their sizes: the tokens that a processor writes for an image depend only on the size, so
-`ImageTokenExpander` gets them with a blank image. So packing, shuffling and resuming need no special case. The worker
-decodes the pixels in parallel with the training (data/batching/prefetch.py).
+A tokenized row stores only image paths or URLs. An image's tokens depend only on its size, so `ImageTokenExpander` gets
+them from a blank image, and packing, shuffling and resuming need no special case. Workers decode the pixels in the
+background, just ahead of the step that needs them (data/batching/prefetch.py).
 
-Each image is already read once when the data are prepared, to find missing and damaged files before the run starts.
+Each image is also read once during data preparation, to catch missing and damaged files before the run starts.
 """
 
 import base64
@@ -39,7 +38,7 @@ IMAGE_FORMATS = ("BMP", "GIF", "JPEG", "JPEG2000", "PNG", "PPM", "TIFF", "WEBP")
 MAX_BYTES = 64 * 2**20
 MAX_PIXELS = 100_000_000
 PLACEHOLDER = "<image>"
-"""Position of an image in the texts of LLaVA and LLaMA-Factory."""
+"""The image placeholder used by LLaVA and LLaMA-Factory."""
 _EXIF_ORIENTATION = 0x0112
 _TRANSPOSED = (5, 6, 7, 8)
 """EXIF orientations that exchange width and height."""
@@ -74,7 +73,7 @@ def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> li
 
 
 class ImageTokenExpander:
-    """Inserts the placeholder tokens of images into rendered conversations, as the processor of the model does."""
+    """Inserts image placeholder tokens into rendered conversations, just as the model's processor does."""
 
     def __init__(
         self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None, *, allow_paths: bool
@@ -88,7 +87,7 @@ class ImageTokenExpander:
         self._cached_inspect = lru_cache(maxsize=1024)(inspect_image)
         self._cached_expand = lru_cache(maxsize=4096)(self._expand)
         self.num_conversations = 0
-        """Number of calls of `insert`."""
+        """Number of calls to `insert`."""
 
     @cached_property
     def _processor(self) -> "ProcessorMixin":
@@ -106,21 +105,21 @@ class ImageTokenExpander:
         return False
 
     def check_marks(self, value: str | Sequence[Any] | Mapping[str, Any], unused_columns: Sequence[str]) -> None:
-        """Raises RowProblem if the value of a parsed row without images has the text `<image>`, and the model accepts
-        images. unused_columns: of the row, to suggest the one with the images."""
+        """Raises RowProblem if the model accepts images and a parsed row contains `<image>` but has no images.
+        unused_columns: searched for a likely image column to suggest."""
         if PLACEHOLDER in str(value) and self._accepts_images:
             (column,) = get_close_matches("image_path", unused_columns, 1, 0.45) or ["NAME"]
-            remedy = f"If they are in the column {column}, add `images: {column}` to the `columns` of the dataset."
+            remedy = f"If they are in the column {column}, add `images: {column}` to the dataset's `columns`."
             raise RowProblem(f"contains {PLACEHOLDER}, but has no images.", remedy)
 
     def check_ids(self, ids: np.ndarray) -> None:
-        """Raises RowProblem if the ids of a row without images, shape (tokens,), contain the token of an image."""
+        """Raises RowProblem if a text-only row's ids, shape (tokens,), contain an image token."""
         if self._accepts_images and self.image_token in ids:
-            raise RowProblem("has the token of an image, but no images.", "Write the row as messages with images.")
+            raise RowProblem("has an image token but no images.", "Write the row as messages with images.")
 
     @cached_property
     def image_token(self) -> int:
-        """Id of the token that stands for a part of an image."""
+        """The token id that stands for part of an image."""
         return int(self._processor.image_token_id)
 
     def insert(
@@ -146,7 +145,7 @@ class ImageTokenExpander:
             if num_placeholders != len(expected):
                 raise RowProblem(
                     f"has {len(expected)} images, but its chat template writes {num_placeholders}.",
-                    "Set data.template=auto, and remove control tokens from the texts.",
+                    "Set data.template=auto, and remove control tokens from the text.",
                 )
             remaining = iter(expected)
             parts: list[Segment] = []
@@ -195,7 +194,7 @@ def locate_image(reference: str, dataset: str) -> str:
 
 
 def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a message in OpenAI's format, which has images as parts of its content."""
+    """Returns a message in OpenAI's format, with images as content parts."""
     if "images" not in message:
         return dict(message)
     first, *texts = message["content"].split(IMAGE_MARK)
@@ -207,10 +206,9 @@ def as_content_parts(message: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def inspect_image(location: str) -> tuple[tuple[int, int], str]:
-    """Returns width and height of an image, and its location with a digest, for `load_image`.
+    """Returns an image's width and height, plus its location with a digest for `load_image`. Raises RowProblem.
 
-    Decodes the image, because the headers of damaged files may be correct; JPEG files at an eighth of their size.
-    Raises RowProblem.
+    A damaged file can have a valid header, so the image is decoded (JPEGs at one-eighth size).
     """
     with _name_image_in_errors(location):
         data = _read(location)
@@ -224,13 +222,13 @@ def inspect_image(location: str) -> tuple[tuple[int, int], str]:
 
 
 def load_image(pinned_location: str) -> "Image.Image":
-    """Returns an image for the processor of a model (PIL, RGB). pinned_location: as `inspect_image` returned it. Raises
-    RowProblem if the image cannot be read or has changed."""
+    """Returns a PIL RGB image for the model's processor. pinned_location: from `inspect_image`. Raises RowProblem if
+    the image can't be read or has changed."""
     digest, _, location = pinned_location.partition(" ")
     with _name_image_in_errors(location):
         data = _read(location)
         if _compute_digest(data) != digest:
-            raise RowProblem("has changed since the run was started.", "Start the run again.")
+            raise RowProblem("has changed since the run started.", "Start the run again.")
         return _convert_to_rgb(_open(data))
 
 

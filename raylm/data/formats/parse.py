@@ -1,8 +1,7 @@
-"""The dataset formats. A new format is one more entry of FORMATS.
+"""Parses and validates rows in every supported dataset format. To add a format, add an entry to FORMATS.
 
-The format of a row is detected by its keys, or selected with `format`. Parsing returns one of a few kinds of rows: a
-conversation, plain text, a text with its continuation, a conversation with images, or rows for preference training. All
-are validated here.
+A row's format is detected from its keys, or set with `format`. The result is one of a few kinds: a conversation, plain
+text, a text with its continuation, a conversation with images, or preference data.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -68,11 +67,11 @@ from raylm.errors import DataError, suggest_name
 Parser = Callable[[Mapping[str, Any], RoleMap], "ParsedRow"]
 
 MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
-"""Keys of the lists of messages in the value of a parsed row."""
+"""The keys that hold message lists in a parsed row's value."""
 
 
 RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, Any]
-"""Value of a parsed row. Its kind determines the member of the union."""
+"""A parsed row's value. The type depends on the row's kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +148,7 @@ class ParsedRow:
 
     @property
     def has_images(self) -> bool:
-        """Whether a message of the row has images."""
+        """Whether any of the row's messages has images."""
         if not isinstance(self.value, dict):
             return False
         return any("images" in message for key in MESSAGE_LISTS for message in self.value.get(key, ()))
@@ -157,7 +156,7 @@ class ParsedRow:
 
 @dataclass(frozen=True, slots=True)
 class FormatSpec:
-    """A dataset format: the keys that a row needs, the function that parses it, and a description for users."""
+    """A dataset format: its required keys, its parser and a description for users."""
 
     keys: tuple[str, ...]
     parse: Parser
@@ -183,8 +182,8 @@ class _TrackedRow(dict[str, Any]):
 def parse_row(
     instance: JsonValue | Mapping[str, Any], format_name: str, role_map: RoleMap, columns: Columns
 ) -> ParsedRow:
-    """Parses a row. format_name: a key of FORMATS, or `auto`. Raises RowProblem, and its subclass LayoutProblem if
-    other `columns` may help."""
+    """Parses a row. format_name: a key of FORMATS, or `auto`. Raises RowProblem, or its subclass LayoutProblem if
+    changing `columns` might help."""
     renamed = rename_columns(instance, columns)
     name = detect_format(renamed) if format_name == "auto" else format_name
     spec = FORMATS[name]
@@ -197,7 +196,7 @@ def parse_row(
     except RowProblem as problem:
         raise name_columns_in(problem, columns) from None
     if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
-        raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns have a format without {unread[0]}.")
+        raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns match a format without {unread[0]}.")
     assert isinstance(instance, dict)  # checked by `rename_columns`
     required_keys: tuple[str, ...] = _COMPLETION_KEYS
     if row.kind == "conversation":  # an image needs no prompt
@@ -286,7 +285,7 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
     if row.kind == "preference":
         completions = [*row.fields["chosen"], *row.fields["rejected"]]
     if key is None or any("images" in message for message in completions):
-        problem = "has images, which are supported only in conversations and in the prompts of preferences."
+        problem = "has images, which are supported only in conversations and in preference prompts."
         raise RowProblem(problem, "Convert the row to one of these (objective.name=sft or dpo), or remove the images.")
     value = {**row.fields, key: place_images(row.fields[key], images or [])}
     if row.kind == "conversation":
@@ -295,8 +294,8 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
 
 
 def choose_format(setting: str, declared_format: str, columns: Columns) -> str:
-    """Returns the format of a file's rows, or `auto`. The user's setting comes first, and then the format that the file
-    declares, unless `columns` gives its keys other names."""
+    """Returns a file's row format, or `auto`. The user's setting wins, followed by the format that the file declares,
+    unless `columns` remaps its keys."""
     if setting != "auto" or not declared_format:
         return setting
     renamed_keys = get_mapped_columns(columns) - columns.keys()
@@ -326,7 +325,7 @@ def _match_keys(keys: tuple[str, ...]) -> str:
 
 
 def check_format(name: str, where: str) -> None:
-    """Raises DataError for a format that is not in the table."""
+    """Raises DataError for an unknown format."""
     if name != "auto" and name not in FORMATS:
         raise DataError(where, f"unknown format {name!r}.", suggest_name(name, ("auto", *FORMATS)))
 
@@ -408,7 +407,7 @@ def _parse_tokens(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
         if not isinstance(values, list) or not all(type(value) is int for value in values):
             raise RowProblem(f"{name} is not a list of integers.")
         if len(values) != len(ids):
-            raise RowProblem(f"{name} has {len(values)} values, and input_ids has {len(ids)}.")
+            raise RowProblem(f"{name} has {len(values)} values, but input_ids has {len(ids)}.")
     for token, label in zip(ids, labels, strict=True):
         if label not in (token, IGNORE_INDEX):
             raise RowProblem(
@@ -448,7 +447,7 @@ FORMATS: dict[str, FormatSpec] = {
     "kto_messages": FormatSpec(("label", "messages"), _kto, "messages and a true or false label"),
     "rejected_response": FormatSpec(("messages", "rejected_response"), _preference, "ms-swift: pairs with messages"),
     "conversation": FormatSpec(("messages",), _parse_conversation_row, "LMFlow or OpenAI: messages, system, tools"),
-    "sharegpt": FormatSpec(("conversations",), _parse_sharegpt, "ShareGPT: conversations of from and value"),
+    "sharegpt": FormatSpec(("conversations",), _parse_sharegpt, "ShareGPT: conversations with from and value"),
     "alpaca": FormatSpec(
         ("instruction", "output"), _parse_alpaca, "Alpaca: instruction, input, output, history, system"
     ),
@@ -471,7 +470,7 @@ FORMATS: dict[str, FormatSpec] = {
         _make_turn_parser("query", "response", has_history=True),
         "ms-swift: query, response, history, system",
     ),
-    "tokens": FormatSpec(("input_ids",), _parse_tokens, "token ids of another tool: input_ids, labels, attention_mask"),
+    "tokens": FormatSpec(("input_ids",), _parse_tokens, "pretokenized data: input_ids, labels, attention_mask"),
     "image_text": FormatSpec(("images",), _parse_image_text, "LMFlow: images with a text, or with messages"),
     "text": FormatSpec(("text",), _parse_text, "plain text, every token trained"),
     "text_to_textlist": FormatSpec(
@@ -479,8 +478,8 @@ FORMATS: dict[str, FormatSpec] = {
     ),
     "text_to_scored_textlist": FormatSpec(("input", "output"), _scored, "LMFlow: a text and scored continuations"),
 }
-"""Formats in the order of detection: the most specific keys first. The last two have the keys of `text2text`;
-`detect_format` distinguishes them."""
+"""Formats in detection order, most specific first. The last two share their keys with `text2text`, and `detect_format`
+tells them apart."""
 
 LMFLOW_TYPES = {
     "text_only": "text",

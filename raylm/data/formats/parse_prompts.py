@@ -1,5 +1,4 @@
-"""Parses rows that are used as prompts. They have the formats of data/formats/parse.py, but their completion can be
-missing."""
+"""Parses rows as prompts. Every format in data/formats/parse.py works, and the completion is optional."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -37,7 +36,7 @@ PROMPT_SOURCE_KEYS = (
     "conversations",
     "turns",
 )
-"""Keys from which one of the formats reads the prompt."""
+"""Keys that can hold the prompt, across all formats."""
 
 
 def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping[str, str]) -> ParsedRow:
@@ -58,8 +57,8 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
 
 
 def choose_prompt_format(setting: str, declared_format: str, columns: Columns) -> str:
-    """Returns `choose_format` for prompts. A file keeps its format if its completion, which can be missing, gets
-    another name, such as `reference`, unless it becomes the prompt."""
+    """Like `choose_format`, but for prompts. Renaming the optional completion, say to `reference`, keeps the file's
+    declared format, unless the completion becomes the prompt."""
     completion_key = _COMPLETION_KEYS.get(declared_format)
     relevant_columns = {
         key: names
@@ -75,7 +74,7 @@ def has_turns(row: Mapping[str, Any], format_name: str) -> bool:
 
 
 def detect_prompt_format(row: Mapping[str, Any]) -> str:
-    """Returns the name of the format of a row whose completion can be missing. Raises LayoutProblem."""
+    """Returns a row's format name, allowing for a missing completion. Raises LayoutProblem."""
     if has_turns(row, "auto"):
         return "conversation"
     prompt_format = next((name for key, name in _FORMATS_BY_PROMPT_KEY if row.get(key) is not None), "")

@@ -1,4 +1,4 @@
-"""Converts rows with preferences or labels into the conversations that training uses.
+"""Turns preference pairs and labeled completions into conversations for training.
 
 A preference pair is two conversations: the prompt with the chosen and with the rejected completion. They are stored as
 one row, so packing, shuffling and resuming keep them together. A labeled completion also has a second conversation: its
@@ -33,13 +33,12 @@ class RowConversations:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Names of `rows`, for users."""
+        """Display names for `rows`."""
         return ("chosen", "rejected") if self.kind == PAIRS else ("",)
 
 
 def split_completions(row: ParsedRow) -> list[ParsedRow]:
-    """Returns a conversation or text for each completion in a row, such as the chosen and the rejected one of a
-    preference.
+    """Returns one conversation or text per completion in a row, such as the two sides of a preference pair.
 
     Raises RowProblem if a conversation does not end with an assistant turn.
     """
@@ -82,7 +81,7 @@ def build_row_conversations(rows: Sequence[ParsedRow | RowProblem]) -> Iterator[
                 yield row
             elif row.kind == "kto":
                 if _is_empty(row.fields["completion"]):
-                    raise UnusedRow("empty", "has a completion without text.")
+                    raise UnusedRow("empty", "has an empty completion.")
                 mismatched_completion = next(mismatched[str(row.fields["prompt"])])
                 conversations = (
                     _join_conversation(row, row.fields["completion"]),
@@ -124,12 +123,12 @@ def _build_pair_conversations(row: ParsedRow) -> RowConversations:
         if row.kind == "scored":
             texts = [text for _, text in sorted(texts, key=lambda scored: -scored[0])]
             if value["outputs"] and len({score for score, _ in value["outputs"]}) == 1:
-                raise UnusedRow("equal", "has only completions with equal scores.")
+                raise UnusedRow("equal", "has the same score for every completion.")
         chosen = [{"role": "assistant", "content": texts[0]}]
         rejected = [{"role": "assistant", "content": texts[-1]}]
     for name, turns in (("chosen", chosen), ("rejected", rejected)):
         if _is_empty(turns):
-            raise UnusedRow("empty", f"has a {name} completion without text.")
+            raise UnusedRow("empty", f"has an empty {name} completion.")
     conversations = _join_conversation(row, chosen), _join_conversation(row, rejected)
     return RowConversations(conversations, PAIRS, value.get("margin", 0.0))
 

@@ -1,5 +1,5 @@
-"""Parses the rows in which a prompt is separate from its completions: preference pairs, labeled completions (KTO), and
-lists of completions. `parse.py` has the table of their keys."""
+"""Parses rows that separate the prompt from its completions: preference pairs, labeled completions (KTO) and completion
+lists. `parse.py` lists their keys."""
 
 from collections.abc import Mapping
 from math import isfinite
@@ -28,8 +28,8 @@ RoleMap = Mapping[str, str]
 
 
 def parse_preference(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses chosen and rejected completions: texts, messages, or complete conversations. The prompt is separate, or
-    the messages with which both begin. Raises RowProblem."""
+    """Parses chosen and rejected completions, given as text, messages or full conversations. The prompt is either
+    explicit or their shared opening messages. Raises RowProblem."""
     if "chosen" in instance:
         chosen = instance["chosen"]
     else:  # ms-swift
@@ -63,7 +63,7 @@ def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, A
     if isinstance(label, str):  # CSV files store booleans as text
         label = parse_if_json(label.lower())
     if label not in (True, False):  # also 1 and 0
-        remedy = "If it does not rate the completion, rename the column or set the format of the dataset."
+        remedy = "If it does not rate the completion, rename the column or set the dataset's format."
         raise RowProblem(f"label is {describe_type(label)}, not true or false.", remedy)
     key = "completion"
     if instance.get("completion") is None and "messages" in instance:
@@ -79,8 +79,7 @@ def parse_labeled(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, A
 
 
 def parse_prompt_completion(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, Any]:
-    """Parses a prompt with a completion as a conversation, in which only the completion carries loss. Raises
-    RowProblem."""
+    """Parses a prompt and completion into a conversation that trains only on the completion. Raises RowProblem."""
     context = _build_prompt_fields(parse_prompt(instance, role_map), instance)
     completion = _parse_turns(instance["completion"], "completion", role_map)
     return dict(build_conversation([*mask_assistant_turns(context.pop("prompt")), *completion], context))
@@ -112,8 +111,8 @@ def parse_scored(instance: Mapping[str, Any], role_map: RoleMap) -> dict[str, An
 
 
 def parse_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[Message]:
-    """Returns the prompt of a row with completions, without its system prompt. Empty if only the completions contain
-    it. Raises RowProblem."""
+    """Returns a row's prompt without the system prompt. Empty if it's embedded in the completions. Raises
+    RowProblem."""
     if instance.get("conversations"):
         return parse_messages(get_messages("conversations", instance), role_map)
     if instance.get("prompt") or isinstance(instance.get("prompt"), list):
@@ -134,12 +133,12 @@ def parse_alpaca_prompt(instance: Mapping[str, Any], role_map: RoleMap) -> list[
 
 
 def mask_assistant_turns(prompt: list[Message]) -> list[Message]:
-    """Returns the messages of a prompt without loss on its assistant turns."""
+    """Returns a prompt's messages with the assistant turns masked from the loss."""
     return [{**message, "train": False} if message["role"] == "assistant" else message for message in prompt]
 
 
 def parse_history(history: JsonValue, role_map: RoleMap) -> list[Message]:
-    """Parses earlier turns: messages, or pairs of a user text and an assistant text."""
+    """Parses earlier turns, given as messages or as (user, assistant) text pairs."""
     if not isinstance(history, list):
         raise RowProblem(f"history is {describe_type(history)}, not a list.")
     if is_messages(history):
@@ -147,7 +146,7 @@ def parse_history(history: JsonValue, role_map: RoleMap) -> list[Message]:
     messages: list[Message] = []
     for position, turn in enumerate(history):
         if not isinstance(turn, list | tuple) or len(turn) != 2:
-            raise RowProblem(f"history {position} is not a pair of a user text and an assistant text.")
+            raise RowProblem(f"history {position} is not a pair of user and assistant texts.")
         for role, text in zip(("user", "assistant"), turn, strict=True):
             messages.append({"role": role, "content": check_text(text, f"history {position}")})
     return messages

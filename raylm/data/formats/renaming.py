@@ -1,4 +1,4 @@
-"""Gives a row the keys of its format: applies `columns`, and parses lists that are stored as JSON text."""
+"""Maps a row's columns to its format's keys with `columns`, and parses lists stored as JSON text."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -33,7 +33,7 @@ def rename_columns(instance: JsonValue | Mapping[str, Any], columns: Columns) ->
 
 
 def get_mapped_columns(columns: Columns) -> set[str]:
-    """Returns the columns of the data that `columns` names."""
+    """Returns the dataset columns named in `columns`."""
     mapped: set[str] = set()
     for names in columns.values():
         if isinstance(names, str):
@@ -44,13 +44,13 @@ def get_mapped_columns(columns: Columns) -> set[str]:
 
 
 def name_columns(key: str, columns: Columns) -> str:
-    """Returns the names that a key of the format has in the data."""
+    """Returns the dataset's column names for a format key."""
     names = columns.get(key, key)
     return as_utf8(names if isinstance(names, str) else " or ".join(names))
 
 
 def name_columns_in(problem: RowProblem, columns: Columns) -> RowProblem:
-    """Returns the problem of a renamed row. If it is about an empty cell, it names the column as the data does."""
+    """Rewrites a problem about an empty cell to use the original column name. Other problems are unchanged."""
     key, _, predicate = problem.problem.partition(" ")
     if key in columns and predicate.startswith("is null"):
         return RowProblem(f"{name_columns(key, columns)} {predicate}", problem.remedy)
@@ -86,7 +86,7 @@ def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
     messages: list[JsonValue] = []
     for container in containers:
         if not isinstance(container, list):
-            raise LayoutProblem(f"has messages and other values in the columns of {key}, which cannot be joined.")
+            raise LayoutProblem(f"mixes messages and other values in the columns for {key}, so they cannot be joined.")
         messages += container
     return messages
 

@@ -1,7 +1,7 @@
-"""Advice for datasets whose columns fit no format, or fit one that leaves content unused.
+"""Suggests a `columns` mapping when a dataset matches no format, or when its format leaves content unused.
 
-`columns` is shown only after a test on rows of the dataset: they must be valid with it, and no column with content may
-be left. The rows are read again for this, because a column such as `context` is often missing in the row at fault.
+Each suggestion is first tested on the dataset's rows: they must parse, with no content columns left over. The rows are
+reread for this, because the offending row often lacks a column such as `context`.
 """
 
 import json
@@ -32,7 +32,7 @@ from raylm.utils.filesystem import format_path, get_scheme
 from raylm.utils.formatting import format_count, join_names
 
 DATASET_ADVICE = "To use all columns with content, write the dataset as"
-"""Beginning of the advice that repeats the path and the settings of a dataset."""
+"""How advice begins when it repeats a dataset's path and settings."""
 _MAX_ROWS = 20_000
 _MAX_FILES = 20
 """Limits of the search for examples in a dataset."""
@@ -40,14 +40,14 @@ _NUM_EXAMPLES = 50
 """Number of first rows that are examples, and maximum number of later rows that are, because they have other
 columns."""
 _UNQUOTED = re.compile(r"[\w./]([\w ./-]*[\w./-])?")
-_NO_ADVICE = "Name its columns with `columns`, or convert the rows to a format that supports all their parts."
-_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that supports all their parts."
+_NO_ADVICE = "Map its columns with `columns`, or convert the rows to a format that supports all their fields."
+_OTHERWISE = "Otherwise, use `columns`, or convert the rows to a format that supports all their fields."
 _SEE_FORMATS = "`raylm data templates` lists the formats."
 
 
 @dataclass(frozen=True, slots=True)
 class UnusedContent:
-    """Columns with content that the detected format of a file does not use.
+    """Content columns that a file's detected format doesn't use.
 
     index, line: position of the first row with such content.
     num_rows: number of rows with content in one of the columns, among those that were read.
@@ -87,7 +87,7 @@ class UnusedContent:
 
 
 class ContentCounter:
-    """Counts in how many rows of a file each unused column has content."""
+    """Counts how often each unused column in a file has content."""
 
     def __init__(self, file: SourceFile, prompt_use: PromptUse | None = None) -> None:
         self._file = file
@@ -97,7 +97,7 @@ class ContentCounter:
         self._first_rows: dict[str, tuple[int, int]] = {}
 
     def add(self, index: int, line: int, unused_columns: Iterable[str], content_columns: Sequence[str]) -> None:
-        """Counts a row. content_columns: those of the unused columns that have content."""
+        """Counts a row. content_columns: the unused columns that have content."""
         self._num_with_value.update(unused_columns)
         self._num_with_content.update(content_columns)
         for name in content_columns:
@@ -116,8 +116,7 @@ class ContentCounter:
 def add_advice(
     problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, prompt_use: PromptUse | None = None
 ) -> LayoutProblem:
-    """Returns the problem of a row with the `columns` that its dataset needs. prompt_use: set if it needs no
-    completion."""
+    """Returns a row's problem with suggested `columns` added. prompt_use: set if no completion is needed."""
     if file and file.dataset:
         modified_ns = 0 if get_scheme(file.path) else Path(file.path).stat().st_mtime_ns
         setting = _suggest_for_dataset(file.dataset.model_dump_json(), type(file.dataset), modified_ns, prompt_use)
@@ -147,7 +146,7 @@ def _suggest_setting(examples: Rows, dataset: SourceConfig | None, prompt_use: P
     if format_name is None:
         return ""
     if dataset is None:
-        return f"Rename the keys of the rows as in `columns: {_format_yaml(columns)}` (new key: present key)."
+        return f"Rename each row's keys as in `columns: {_format_yaml(columns)}` (new key: current key)."
     setting = dataset.model_dump(mode="json", exclude_defaults=True, exclude={"format", "columns"})
     if format_name != "auto":
         setting["format"] = format_name

@@ -1,6 +1,6 @@
-"""Copies of datasets that are Python objects: folders of Parquet files that are kept with a command's results.
+"""Saves datasets passed as Python objects to Parquet folders, which are kept with a command's results.
 
-A copy's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So other rows never replace a copy
+A copy's name ends with the digest of its rows, as in `train-0-5d41402abc4b2a76`. So new rows never replace a copy
 that earlier results need, and equal rows keep their files. Object storage can't rename a folder, so a manifest, written
 last, marks a copy as complete.
 """
@@ -42,7 +42,7 @@ _WORK = "copying"
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A complete copy. path: absolute path or URL. is_new: whether the folder did not have it before."""
+    """A complete copy. path: absolute path or URL. is_new: whether it was just created."""
 
     path: str
     is_new: bool
@@ -50,7 +50,7 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class CopyFolder:
-    """A folder for copies. It may also have files of the user, which are never deleted.
+    """A folder for copies. Any user files in it are left alone.
 
     path: the local folder, absolute.
     uri: the folder in object storage, if the copies belong there.
@@ -64,7 +64,7 @@ class CopyFolder:
         return join_url(self.uri, name) if self.uri else str(self.path / name)
 
     def copy_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Copy:
-        """Reads an object once, and saves its first `max_rows` rows. Raises DataError, and then leaves no new copy."""
+        """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves no copy."""
         from raylm.data.sources.copy_writer import CopyWriter, digest_chunks
 
         logger.info("%s: copying its rows to %s", data_object.where, format_path(self._location))
@@ -80,7 +80,7 @@ class CopyFolder:
                     with filesystem.open_output_stream(f"{root}/{name}/{_MANIFEST}") as stream:
                         stream.write("\n".join(files).encode())
                 if not is_complete(copy.path):
-                    problem = f"has other files than those in its {_MANIFEST}."
+                    problem = f"doesn't match the file list in its {_MANIFEST}."
                     raise DataError(format_path(copy.path), problem, "Delete the folder, and try again.")
             except BaseException:
                 if copy.is_new:
@@ -91,8 +91,8 @@ class CopyFolder:
         return copy
 
     def delete_copies(self, *, unless_named_in: str = "") -> None:
-        """Deletes all copies, except those whose names occur in a text, such as a configuration. Also deletes what
-        killed processes have staged. Raises DataError."""
+        """Deletes all copies except the ones named in a text, such as a configuration. Also cleans up files staged by
+        killed processes. Raises DataError."""
         for name in _list_names(self._location):
             if name.startswith(f".{_WORK}."):
                 with self._open_staging():
@@ -123,7 +123,7 @@ class CopyFolder:
 
 
 def find_digest(path: str) -> str | None:
-    """Returns the digest in the name of a copy, or None if the path or URL is not that of a copy."""
+    """Returns the digest in a copy's name, or None if the path or URL isn't a copy."""
     match = _COPY_NAME.fullmatch(get_basename(path))
     return match["digest"] if match else None
 
@@ -145,7 +145,7 @@ def is_complete(copy: str) -> bool:
 
 
 def count_needed_rows(max_rows: int | None, sample: float) -> int | None:
-    """Returns how many rows of an object a training can read with `data.max_rows` and `data.sample`; None for all.
+    """Returns how many rows a training run can read, given `data.max_rows` and `data.sample`. None means all.
 
     The sample is drawn first. A Chernoff bound puts the chance that it has fewer than `max_rows` rows below 1e-21.
     """
@@ -177,7 +177,7 @@ def copy_for_results(
     """Yields the configuration with copies in a hidden folder next to `output`, for a command that resumes.
 
     Each call reads the objects, because nothing else shows whether it is the same call. The command then compares the
-    copy with that of its stored results. If the block ends without an error, other copies are deleted. Raises
+    copy with the one behind its stored results. If the block succeeds, other copies are deleted. Raises
     DataError.
 
     overwrite: whether the command starts from scratch.
@@ -216,7 +216,7 @@ def _locate_marker(copy: Path) -> Path:
 
 def _find_unfinished(copy: Path) -> Path | None:
     """Returns the copy of an unfinished call that has the same rows in another order. Ray Data does not promise an
-    order, also without `random_shuffle`."""
+    order, even without `random_shuffle`."""
     name = copy.name.rpartition("-")[0]
     for marker in sorted(copy.parent.glob(f"{name}-*.unfinished")):
         other = marker.with_suffix("")
@@ -248,5 +248,5 @@ def _explain_errors(path: str, action: Literal["read", "written"]) -> Iterator[N
         yield
     except OSError as error:
         problem = f"cannot be {action}: {describe_io_error(error)}."
-        remedy = "Check the permissions." if action == "read" else "Check the free space and the permissions."
+        remedy = "Check the permissions." if action == "read" else "Check disk space and permissions."
         raise DataError(format_path(path), problem, remedy) from None

@@ -63,14 +63,14 @@ class Listing:
 
 
 def get_suffix(path: str) -> str:
-    """Returns the file extension without that of the compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
+    """Returns the file extension, ignoring compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
     suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
 def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision: str | None = None) -> Listing:
-    """Returns the files of a path: the file itself, the files in a folder (recursive, sorted, with one of the
-    suffixes), or the matches of a pattern.
+    """Expands a file, folder or pattern into a list of files. Folders are searched recursively for the given suffixes,
+    and the results are sorted.
 
     revision: branch, tag or commit of a Hub dataset.
     Hidden files are omitted. Raises DataError, which mentions the setting, if there are no files.
@@ -175,7 +175,7 @@ def _is_dataset_file(relative: str, suffixes: tuple[str, ...]) -> bool:
 
 
 def open_bytes(path: str) -> io.BufferedReader:
-    """Returns a stream of the uncompressed bytes of a file. Raises OSError, DataError, and RowProblem for a Git LFS
+    """Opens a file as a stream of uncompressed bytes. Raises OSError, DataError, or RowProblem for a Git LFS
     pointer."""
     import pyarrow as pa
 
@@ -203,8 +203,7 @@ def check_readable(path: str) -> None:
 
 
 def get_file_size(path: str) -> int | None:
-    """Returns the size of a local file. None for other files and compressed ones, whose uncompressed size is
-    unknown."""
+    """Returns a local file's size, or None for remote and compressed files, whose uncompressed size is unknown."""
     if get_scheme(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
         return None
     return Path(path).stat().st_size
@@ -237,5 +236,5 @@ def fingerprint_file(path: str) -> str:
 
 
 def strip_time(fingerprint: str) -> str:
-    """Removes the modification time from the fingerprint of a local file, so that a copy has the same fingerprint."""
+    """Removes the modification time from a local file's fingerprint, so that copies match."""
     return re.sub(r"^(\d+):\d+:([0-9a-f]{64})$", r"\1:\2", fingerprint)

@@ -1,8 +1,7 @@
-"""Lists the pieces (pieces.py) of all files of some datasets, with Ray Data, and reads the content of a piece.
+"""Indexes dataset files into pieces (pieces.py) with Ray Data, and reads the pieces back.
 
-The list identifies the data, and counts the rows of every dataset. The pieces of a file are cached with its version,
-so an unchanged file is not read again. Tasks return the copies of rows to the driver, which stores them. So no other
-node needs to see the cache.
+The index identifies the data and gives each dataset's row count. It's cached by file version, so unchanged files aren't
+reread. Tasks send copied rows back for the driver to store, so no other node needs access to the cache.
 """
 
 import json
@@ -48,7 +47,7 @@ from raylm.utils.filesystem import (
 )
 
 READ_THREADS = 8
-"""Number of files or pieces that are read at once, which hides the latency of object storage."""
+"""Number of concurrent file or piece reads, to hide object storage latency."""
 _VERSION = 6
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
@@ -82,7 +81,7 @@ class _GroupPlan:
 
 @dataclass(frozen=True, slots=True)
 class PieceSource:
-    """The files of some datasets, and where the copies of their rows are stored.
+    """A set of dataset files, and where their copied rows are stored.
 
     scratch: folder for the copies that are not cached. It must exist as long as pieces are read.
     """
@@ -247,7 +246,7 @@ class PieceSource:
             self._get_scratch().write(piece.digest, content)
         except OSError as error:
             problem = f"its rows cannot be copied to {self.scratch}: {error}."
-            remedy = "Free space, or set data.cache to a larger disk."
+            remedy = "Free up space, or set data.cache to a larger disk."
             raise DataError(format_path(self.files[piece.file].path), problem, remedy) from None
 
     def _compute_key(self, group: tuple[int, ...]) -> str:
@@ -313,7 +312,7 @@ def _is_plain_json_lines(path: str) -> bool:
 
 
 def _find_stored_size(file: SourceFile) -> int | None:
-    """Returns the bytes of a local file or an object. None for the web and the hub. Raises DataError."""
+    """Returns the bytes of a local file or an object. None for the web and the Hub. Raises DataError."""
     if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
         return None
     try:

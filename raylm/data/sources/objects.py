@@ -52,7 +52,7 @@ class DataObject:
 
     @property
     def is_lazy(self) -> bool:
-        """Whether its rows are computed when they are read, so that they may differ each time."""
+        """Whether its rows are computed lazily, and so may differ between reads."""
         return find_object_type(self.value) in LAZY_TYPES
 
     @property
@@ -75,8 +75,8 @@ class LoadedConfig(Generic[ConfigT]):
         return config
 
     def check_without_rows(self, check: Callable[[ConfigT], object]) -> None:
-        """Runs the checks of a command with an empty file for each object, because copying one may take hours. Does
-        nothing if there are no objects: the command makes the same checks when it starts."""
+        """Runs a command's checks early with an empty file standing in for each object, since copying can take hours.
+        Without objects it does nothing, because the command runs the same checks at startup."""
         if not self.objects:
             return
         with tempfile.TemporaryDirectory(prefix="raylm-check-") as folder:
@@ -89,8 +89,8 @@ class LoadedConfig(Generic[ConfigT]):
 def load_with_objects(
     config_class: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
 ) -> LoadedConfig[ConfigT]:
-    """Loads a configuration as `load_config` does, but accepts objects as datasets. Reads none of their rows, and does
-    not change the arguments. Raises ConfigError."""
+    """Like `load_config`, but accepts Python objects as datasets. It doesn't read their rows or modify the arguments.
+    Raises ConfigError."""
     finder = _ObjectFinder(config_class)
     if isinstance(source, Mapping):
         source = finder.replace_objects(source)
@@ -117,7 +117,7 @@ class _ObjectFinder:
             key = f"{prefix}{name}"
             if re.match(r"space\.data\.(train|eval)\b", key) and _contains_object(value):
                 remedy = "Pass one object in `base` or `set`, or write the datasets to files and list their paths."
-                raise ConfigError(key, "a search space cannot have objects as datasets.", remedy)
+                raise ConfigError(key, "a search space cannot use Python objects as datasets.", remedy)
             if source_class := self._find_source_class(key):
                 replaced[name] = self._replace_in_sources(key, value, source_class)
             elif isinstance(value, Mapping):

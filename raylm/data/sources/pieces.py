@@ -38,7 +38,7 @@ class DataPiece:
     first_index: int
     """Index of the first row in the file."""
     first_line: int
-    """First line of the piece, from 1. In a file without lines, the number of the first row."""
+    """The piece's first line number, starting at 1. For files without lines, its first row number."""
     last_line: int
     offset: int | None = None
     """For JSON Lines that are read in place, the position of the first byte."""
@@ -76,9 +76,9 @@ def digest_pieces(pieces: Iterable[DataPiece]) -> str:
 
 
 def is_small(pieces: Sequence[DataPiece], max_bytes: int) -> bool:
-    """Returns whether pieces are processed in this process, and not in tasks of Ray Data.
+    """Returns whether the pieces are small enough to handle in this process instead of in Ray Data tasks.
 
-    max_bytes: the size that takes as long as the start of the tasks.
+    max_bytes: the size at which processing takes as long as starting the tasks.
     """
     return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= max_bytes
 
@@ -132,7 +132,7 @@ def _scan_stream(file: int, stream: BinaryIO, borders: Iterable[int]) -> Iterato
 
 
 def copy_rows(file: int, path: str, rows: Iterable[RawRow], piece_bytes: int) -> Iterator[tuple[DataPiece, bytes]]:
-    """Yields the pieces of the rows of a file, each with its content. Raises DataError if the file cannot be read."""
+    """Splits a file's rows into pieces and yields each with its content. Raises DataError if the file can't be read."""
     members: list[RawRow] = []
     size = 0
     for row in rows:
@@ -157,7 +157,7 @@ def _build_copy(file: int, rows: list[RawRow], size: int) -> tuple[DataPiece, by
 
 
 def read_range(piece: DataPiece, path: str) -> bytes:
-    """Returns the content of a piece that is a range of bytes. Raises DataError if it has changed."""
+    """Returns the content of a byte-range piece. Raises DataError if it has changed."""
     assert piece.offset is not None
     with open_in_place(path, piece.describe(path)) as stream:
         stream.seek(piece.offset)
@@ -168,7 +168,7 @@ def read_range(piece: DataPiece, path: str) -> bytes:
 
 
 def make_change_error(piece: DataPiece, path: str) -> DataError:
-    """Returns the error for a piece that its file no longer has."""
+    """Returns the error for a piece that is no longer in its file."""
     return DataError(piece.describe(path), "has changed since the run started.", "Restore the file.")
 
 

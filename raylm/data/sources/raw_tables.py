@@ -1,4 +1,4 @@
-"""Selects the rows of dataset files with `data.sample` and `data.max_rows`, and collects them in Arrow tables."""
+"""Applies `data.sample` and `data.max_rows` to dataset files, and collects the rows in Arrow tables."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -63,13 +63,13 @@ def select_rows(
 
 
 def make_sample_generator(config: DataConfig, file_index: int, first_index: int) -> np.random.Generator:
-    """Returns the generator that draws one number per row of a file, from any row on. `data.sample` selects the rows
-    whose number is below it."""
+    """Returns a random generator that draws one number per row, starting at any row in a file. A row is selected if its
+    number is below `data.sample`."""
     return np.random.Generator(np.random.PCG64([config.split_seed, file_index]).advance(first_index))
 
 
 def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:
-    """Returns an int64 for each row, from the index of its file and its index in the file."""
+    """Returns an int64 key for each row, combining its file index and row index."""
     return (np.asarray(files, np.int64) << 32) | np.asarray(indices, np.int64)
 
 
@@ -80,5 +80,5 @@ def build_raw_table(file: int, rows: Sequence[RawRow]) -> pa.Table:
 
 
 def set_file(table: pa.Table, file: int) -> pa.Table:
-    """Returns stored rows with the index that their file has in this run."""
+    """Returns stored rows with their file index updated for this run."""
     return table.set_column(0, RAW_SCHEMA.field("file"), pa.array(np.full(table.num_rows, file, np.int32)))

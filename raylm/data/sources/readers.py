@@ -1,8 +1,8 @@
-"""Reads dataset files as rows of JSON text with their position. Memory is limited by the longest row,
-except for `.json` files, whose text is read at once.
+"""Reads dataset files as rows of JSON text, each with its position. Memory use is bounded by the longest row, except
+for `.json` files, which are read whole.
 
-JSON Lines are split but not parsed here: the workers that render the rows parse them in batches. Problems of rows are
-returned as rows too, so that the driver can report the first one in file order, whichever task finishes first.
+JSON Lines files are only split here, and the workers that render the rows parse them in batches. Errors are returned as
+rows too, so the driver can report the first one in file order, no matter which task finishes first.
 """
 
 import csv
@@ -83,7 +83,7 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
     except RowProblem as problem:
         yield RawRow(-1, 0, None, str(problem))
     except UnicodeDecodeError as error:
-        hint = " In Excel, this is the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
+        hint = " In Excel, choose the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
         yield RawRow(-1, 0, None, f"is not UTF-8 text (byte {error.start}). Save it as UTF-8.{hint}")
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
@@ -106,8 +106,7 @@ def count_rows(path: str) -> int:
 
 
 def format_position(path: str, index: int, line: int) -> str:
-    """Returns the position of a row for messages: `a.jsonl: line 3`, `a.json: instance 2 (line 9)`, `a.parquet: row
-    5`."""
+    """Formats a row's position: `a.jsonl: line 3`, `a.json: instance 2 (line 9)` or `a.parquet: row 5`."""
     path = format_path(path)
     if index < 0:
         return path
@@ -264,7 +263,7 @@ def _read_arrow(path: str) -> Iterator[RawRow]:
 
 
 def reject_lfs_pointer(stream: BinaryIO) -> None:
-    """Raises RowProblem if a file with random access is a Git LFS pointer."""
+    """Raises RowProblem if a seekable file is a Git LFS pointer."""
     if is_lfs_pointer(stream.read(len(LFS_START))):
         raise RowProblem(*LFS_POINTER)
     stream.seek(0)

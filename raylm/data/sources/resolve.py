@@ -1,4 +1,4 @@
-"""Lists the files of the configured datasets, and how each is read."""
+"""Resolves the configured datasets into files and their read settings."""
 
 import logging
 from collections import Counter
@@ -25,14 +25,14 @@ logger = logging.getLogger(__name__)
 NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
 """Keys of `columns` that say nothing about the format of the texts."""
 NUM_FIRST_ROWS = 200
-"""Number of rows of a file whose columns are checked before all rows are read."""
+"""Number of rows per file whose columns are checked up front."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
 
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A file of a dataset.
+    """One file in a dataset.
 
     source: index of the dataset in the configuration.
     format, columns, weight: settings of the dataset.
@@ -93,8 +93,8 @@ def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
 
 
 def name_files(files: Sequence[SourceFile]) -> list[str]:
-    """Returns a different name for each file: its path without secrets, and a number if the path occurs again, as for
-    two slices of a split."""
+    """Returns a unique name for each file: its path without secrets, plus a number if the path repeats, as with two
+    slices of a split."""
     counts = Counter[str]()
     names = []
     for path in (format_path(file.path) for file in files):

@@ -25,7 +25,7 @@ from raylm.errors import DataError
 
 @dataclass(frozen=True, slots=True)
 class FileRow:
-    """A parsed row of a file, or its problem.
+    """A parsed row, or the reason it can't be used.
 
     index, line: see RawRow.
     row: None if the row has a problem.
@@ -105,8 +105,8 @@ def _iterate_file(file: SourceFile, role_map: Mapping[str, str]) -> Iterator[Fil
 def check_first_rows(
     files: Sequence[SourceFile], role_map: Mapping[str, str], objective: ObjectiveConfig, *, on_bad_row: str
 ) -> None:
-    """Checks the first rows in the first local file of each dataset, to find unknown formats, unused content and rows
-    for another objective before the run starts. Raises DataError."""
+    """Checks the start of each dataset's first local file, to catch unknown formats, unused content and rows meant for
+    a different objective before the run starts. Raises DataError."""
     for file in select_first_local_files(files):
         first_rows = read_first_rows(file, role_map)
         if not first_rows:
@@ -158,11 +158,9 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     if "prompt_tokens" not in row or not (is_single or "completions" in row):
         return row
     if "completions" in row:
-        raise RowProblem("has several completions, and training needs one.", "Generate them with n=1.")
+        raise RowProblem("has several completions, but training needs one.", "Generate them with n=1.")
     if row.get("finish_reason") == "length":
-        raise UnusedRow(
-            "cut", "has a completion that was truncated at max_tokens. Generate it again with a higher value."
-        )
+        raise UnusedRow("cut", "has a completion that was truncated at max_tokens. Regenerate it with a higher limit.")
     if "messages" not in row:
         return {"prompt": row.get("prompt"), "completion": row["completion"]}
     return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}

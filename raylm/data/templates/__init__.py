@@ -1,1 +1,1 @@
-"""Chat templates, which convert a conversation to the sequences that train its assistant turns."""
+"""Chat templates, which turn conversations into training sequences."""

@@ -1,4 +1,4 @@
-"""Renders a conversation as the sequences that train its assistant turns, and finds the spans that carry loss.
+"""Renders a conversation as training sequences, and finds the assistant spans that count toward the loss.
 
 An assistant turn is trained exactly as the model generates it at inference. The prompt is the rendering of all earlier
 messages with the generation prompt. The labels are the text that the model then has to produce, up to the token that
@@ -35,7 +35,7 @@ PROBE_TOOL: dict[str, Any] = {
         "parameters": {"type": "object", "properties": {"x": {"type": "string"}}, "required": ["x"]},
     },
 }
-"""A tool for renderings that show what a template writes."""
+"""A dummy tool for probing a template's output."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class AssistantSpans:
 
 @dataclass(frozen=True, slots=True)
 class TurnEnding:
-    """The end of an assistant turn.
+    """How an assistant turn ends.
 
     token: the control token that ends it.
     extra, appended: the model's output is the rendering of the turn as the last message, without `extra` and with
@@ -102,7 +102,7 @@ class AssistantTurnRenderer:
 
     @cached_property
     def plain_ending(self) -> TurnEnding:
-        """The end of assistant turns without tool calls."""
+        """How assistant turns without tool calls end."""
         user_turn: Message = {"role": "user", "content": "a"}
         messages: list[Message] = [user_turn, {"role": "assistant", "content": _MARK}]
         for tools in (None, [PROBE_TOOL]):  # some templates render only conversations with tools
@@ -112,8 +112,7 @@ class AssistantTurnRenderer:
 
     @cached_property
     def call_ending(self) -> TurnEnding:
-        """The end of assistant turns with tool calls. Same as `plain_ending` if the template does not support tool
-        calls."""
+        """How assistant turns with tool calls end. Same as `plain_ending` if the template doesn't support them."""
         call = {"type": "function", "id": "abcde1234", "function": {"name": "f", "arguments": {"x": _MARK}}}
         messages: list[Message] = [
             {"role": "user", "content": "a"},
@@ -127,7 +126,7 @@ class AssistantTurnRenderer:
 
     @cached_property
     def turn_pattern(self) -> re.Pattern[str] | None:
-        """Pattern that finds assistant turns in a text that contains a conversation in the form of the template.
+        """A regex that finds assistant turns in text already rendered with this template.
 
         Group 1 is a turn without its end token; group 2 is the end token, with which the next match may begin. None
         if the template does not mark assistant turns.

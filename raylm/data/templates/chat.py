@@ -1,4 +1,4 @@
-"""A chat template, which converts conversations to the sequences that train their assistant turns."""
+"""Applies a chat template to conversations, producing training sequences and prompts."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -20,11 +20,11 @@ from raylm.models.template_defaults import add_default_variable, remove_default_
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-DROPPED_THINKING = "the thinking of an assistant turn"
+DROPPED_THINKING = "an assistant turn's thinking"
 
 
 class ChatTemplate:
-    """A chat template, with the tokenizer that has its control tokens."""
+    """A chat template and the tokenizer that defines its control tokens."""
 
     def __init__(
         self,
@@ -93,14 +93,13 @@ class ChatTemplate:
 
     @cached_property
     def reasoning_markers(self) -> tuple[ReasoningMarkers, ...]:
-        """The markers of thinking in this template, for `split_reasoning`; none if it shows no thinking."""
+        """The template's thinking markers, for `split_reasoning`. Empty if it doesn't render thinking."""
         end_token = self._turn_renderer.plain_ending.token
         markers = find_markers(self._render, self._options, list_control_tokens(self._tokenizer), end_token)
         return (markers,) if markers else ()
 
     def split_rendered(self, text: str) -> list[Segment]:
-        """Returns the segments of a text that contains a conversation in the form of this template; none for other
-        texts.
+        """Splits text already rendered with this template into segments. Any other text yields no segments.
 
         The `turn` of a segment counts the assistant turns.
         """
@@ -118,8 +117,7 @@ class ChatTemplate:
         return _split_into_segments(AssistantSpans(text, spans))
 
     def is_rendered_prompt(self, text: str) -> bool:
-        """Returns whether a text has the markup of this template before a user turn, and ends with its generation
-        prompt."""
+        """Returns whether a text has this template's user-turn markup and ends with its generation prompt."""
         return any(start in text and text.rstrip().endswith(end) for start, end in self._prompt_markups)
 
     @cached_property

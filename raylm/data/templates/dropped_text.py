@@ -1,7 +1,6 @@
-"""Finds what a template drops, with a conversation that has a mark in place of each text.
+"""Detects what a template drops by rendering a conversation with a marker in place of each text.
 
-What a template writes around messages depends on their roles, and rarely on their content, so this is done once for
-each pattern of roles.
+A template's markup depends on message roles and rarely on content, so this runs once per pattern of roles.
 """
 
 import re
@@ -14,9 +13,9 @@ _MARK = re.compile(r"Vx\d+([cra])5xV")
 _NAMES = {
     "system": "the system prompt",
     "user": "the text of a message",
-    "assistant": "the text of an assistant turn",
-    "tool": "the result of a tool",
-    "r": "the thinking of an assistant turn",
+    "assistant": "an assistant turn's text",
+    "tool": "a tool result",
+    "r": "an assistant turn's thinking",
     "a": "a tool call",
 }
 
@@ -42,7 +41,7 @@ def mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Messag
 
 
 def find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans]) -> str:
-    """Returns a description of the first part of a marked conversation that the template drops, or an empty string.
+    """Describes the first part of a marked conversation that the template drops. Empty if nothing is dropped.
 
     An assistant turn must be in its own span, other messages in the last sequence. Messages after the last assistant
     turn are ignored.

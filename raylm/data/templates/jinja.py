@@ -1,4 +1,4 @@
-"""Renders conversations with a Jinja chat template, in the same way as transformers and vLLM."""
+"""Renders conversations with a Jinja chat template, the same way Transformers and vLLM do."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date
@@ -39,8 +39,7 @@ class JinjaRenderer:
         *,
         add_generation_prompt: bool = False,
     ) -> str:
-        """Returns the text of a conversation, or the prompt for the next assistant turn if `add_generation_prompt` is
-        true.
+        """Renders a conversation. With `add_generation_prompt`, returns the prompt for the next assistant turn.
 
         options: variables of the template, such as `enable_thinking`, and the date that its function `strftime_now`
         shows, such as 2026-12-24 (default: today). Raises RowProblem if the template rejects the conversation, fails,
@@ -69,8 +68,7 @@ class JinjaRenderer:
         return self._render_source(source, variables)
 
     def needs_content_parts(self, source: str) -> bool:
-        """Whether the template shows the content of messages only if it is a list of parts, as some templates of
-        vision-language models do."""
+        """Whether the template requires message content to be a list of parts, as some vision-language templates do."""
         if not _mentions_images(source):
             return False
         if source not in self._needs_parts_cache:
@@ -107,7 +105,7 @@ class JinjaRenderer:
 
 
 def list_variables(source: str) -> frozenset[str]:
-    """Returns the variables of a valid template, including special tokens, except those of a chat such as `tools`."""
+    """Returns a valid template's variables, including special tokens but not chat inputs such as `tools`."""
     from transformers.utils.chat_template_utils import _get_template_variables  # there is no public function
 
     return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}

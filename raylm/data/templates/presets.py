@@ -1,4 +1,4 @@
-"""Conversation templates from presets.yaml and from users' YAML files: they declare the text around each turn.
+"""Loads templates that declare the text around each turn, from presets.yaml or a user's YAML file.
 
 preset.jinja converts them to chat templates, so that training, servers and the exported model use the same text.
 """
@@ -18,8 +18,8 @@ WithContent = Annotated[str, Field(pattern=r"\{content\}")]
 
 
 class TemplateList(BaseConfig):
-    """Text around the tools of a conversation (`{tool}`, as JSON), the tool calls of an assistant turn (`{name}`,
-    `{arguments}`), or consecutive tool results (`{content}`)."""
+    """Text around tool definitions (`{tool}`, as JSON), an assistant turn's tool calls (`{name}`, `{arguments}`), or
+    consecutive tool results (`{content}`)."""
 
     each: str
     before: str = ""
@@ -32,8 +32,7 @@ class TemplateList(BaseConfig):
 
 
 class Preset(BaseConfig):
-    """Text around the turns of a conversation. `{content}` is the text of a turn; `{bos}` and `{eos}` are tokens of the
-    tokenizer.
+    """Text around each turn. `{content}` is the turn's text, and `{bos}` and `{eos}` come from the tokenizer.
 
     In YAML, `base` is the name of a preset that supplies the other parts, and `prompt` sets `user` and `header` in one
     line.
@@ -44,7 +43,7 @@ class Preset(BaseConfig):
     """Text before an assistant turn (the generation prompt). Prompts end with it, without trailing spaces, which a
     tokenizer would join to the first word."""
     end: str = ""
-    """Text that ends an assistant turn. It carries loss."""
+    """Text that ends an assistant turn. It counts toward the loss."""
     after: str = ""
     last_end: str | None = None
     """Replaces `end` for the last assistant turn; `last_after` replaces `after`."""
@@ -52,7 +51,7 @@ class Preset(BaseConfig):
     header_after_result: str | None = None
     """Replaces `header` after a tool result."""
     system: WithContent | None = None
-    """Text with the system message. None: conversations with a system message are rejected."""
+    """Text around the system message. If None, conversations with a system message are rejected."""
     system_in_user: bool = False
     """Put the system prompt into the first user turn."""
     default_system: str = ""
@@ -63,7 +62,7 @@ class Preset(BaseConfig):
     calls: TemplateList | None = None
     results: TemplateList | None = None
     strip: bool = False
-    """Remove white space around the text of turns."""
+    """Strip whitespace around each turn's text."""
     alternate: bool = False
     """Reject conversations in which user and assistant do not alternate."""
     reasoning: Literal["none", "dropped", "last_turn"] = "none"
@@ -98,7 +97,7 @@ def get_preset(name: str) -> Preset:
 
 
 def read_template(setting: str) -> Preset:
-    """Returns the template of a preset name, a YAML file, or a line with `{input_text}`. Raises ConfigError and
+    """Loads a template from a preset name, a YAML file or a line with `{input_text}`. Raises ConfigError and
     DataError."""
     if "{input_text}" in setting:
         return load_config(Preset, {"prompt": setting})

@@ -1,8 +1,8 @@
-"""Splits a completion into the model's thinking (its reasoning) and its final answer. "Answer" means the latter here.
+"""Splits a completion into the model's thinking (its reasoning) and its final answer.
 
-The markers come from the model's chat template (reasoning_probe.py). The usual markers of this file apply in addition,
-because some templates do not show thinking, and the template of a server or of a file of completions is unknown. vLLM's
-reasoning parsers are no alternative: each is for one family, and the user has to name it.
+The markers come from the model's chat template (reasoning_probe.py). The common markers in this file also apply,
+because some templates don't render thinking, and the template behind a server or a completions file is unknown. We
+don't use vLLM's reasoning parsers, since each covers one model family and the user has to pick it.
 """
 
 import re
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
-    """The text that a model writes around its thinking and its answer, without white space at the ends.
+    """The text that a model writes around its thinking and its answer, stripped of whitespace.
 
     opening, closing: before and after the thinking.
     separator: all text between thinking and answer, if it is more than `closing`, such as the header of a channel.
@@ -76,17 +76,16 @@ _USUAL_MARKERS = (
 APRIEL_MARKERS = ReasoningMarkers(
     "Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]", answer_end="[END FINAL RESPONSE]"
 )
-"""Any model can write this opening. So they apply only if the completion or the template has the closing marker."""
+"""Any model could write this opening, so these apply only if the completion or template has the closing marker."""
 _PROMPT_END_TOKENS = 64
 """Number of tokens at the end of a prompt that are searched for an opening marker."""
 
 
 def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> ParsedCompletion:
-    """Returns the thinking and the answer of a completion. A text without markers is the answer, unchanged.
+    """Splits a completion into thinking and answer. Text without markers is returned unchanged as the answer.
 
-    markers: those of the model's templates (`resolve.find_reasoning_markers`), if they are known. The answer follows
-    the last end of thinking, also if the opening marker is missing. An opening marker within a line does not start
-    thinking.
+    markers: the model's own markers (`resolve.find_reasoning_markers`), if known. The answer follows the last closing
+    marker, even if the opening marker is missing. An opening marker in the middle of a line is ignored.
     """
     selected = _select_markers(text, markers)
     if selected is None:
@@ -105,11 +104,11 @@ def split_reasoning(text: str, markers: Sequence[ReasoningMarkers] = ()) -> Pars
 
 
 def parse_server_completion(content: str, reasoning: str | None, *, is_truncated: bool) -> ParsedCompletion:
-    """Returns the completion in a response of a server, whose prompt and template are unknown.
+    """Parses a server's response without knowing its prompt or template.
 
-    reasoning: the thinking, if the server has separated it. It is enclosed in <think> tags. Thinking in `content`
-    without an opening marker gets one, because the prompt has probably ended with it. is_truncated: whether
-    the completion has reached its maximum length. If it has no content then, its thinking has not ended.
+    reasoning: the thinking, if the server returned it separately. It gets wrapped in <think> tags. Thinking in
+    `content` gets an opening marker if it lacks one, since the prompt probably ended with it.
+    is_truncated: whether the completion hit its length limit. If so, empty content means the thinking never finished.
     """
     if reasoning and is_truncated and not content:
         return ParsedCompletion(f"<think>\n{reasoning.strip()}", reasoning, "")
@@ -125,7 +124,7 @@ def parse_server_completion(content: str, reasoning: str | None, *, is_truncated
 
 
 def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> str:
-    """Returns a prompt after which the answer follows at once: thinking that the prompt opens is closed."""
+    """Closes any thinking that a prompt opens, so that the answer comes next."""
     opened = _find_opened_markers(prompt, markers)
     if opened is None:
         return prompt
@@ -136,15 +135,13 @@ def close_reasoning(prompt: str, markers: Sequence[ReasoningMarkers] = ()) -> st
 
 
 def build_completion_fields(text: str, completion: ParsedCompletion) -> dict[str, str]:
-    """Returns the keys of a completion in the output of `raylm generate` (docs/generate.md). text: as the engine has
-    returned it."""
+    """Returns a completion's fields for `raylm generate` output (docs/generate.md). text: the engine's raw text."""
     variants = {"full_completion": completion.text, "final_answer": completion.answer}
     return {"completion": text} | {key: variant for key, variant in variants.items() if variant != text}
 
 
 def get_final_answer(line: Mapping[str, Any]) -> str | None:
-    """Returns the answer without thinking from the keys of `build_completion_fields`. None if the line has no
-    answer."""
+    """Returns the answer from a `build_completion_fields` result, without thinking. None if there is no answer."""
     if "final_answer" in line:
         return str(line["final_answer"])
     answer = line.get("completion")
@@ -164,7 +161,7 @@ class CompletionReader:
         self._control = {tokenizer.convert_tokens_to_ids(token): token for token in list_control_tokens(tokenizer)}
 
     def read_output(self, prompt_ids: Sequence[int], output: "CompletionOutput") -> ParsedCompletion:
-        """Returns the completion in a finished output of vLLM."""
+        """Returns the completion from a finished vLLM output."""
         stop = output.stop_reason if isinstance(output.stop_reason, str) else ""
         return self.read(prompt_ids, output.token_ids, output.text, stop=stop)
 

@@ -1,6 +1,6 @@
-"""Finds the markers of thinking in a chat template, by rendering an assistant turn with and without thinking.
+"""Detects a chat template's thinking markers by rendering an assistant turn with and without thinking.
 
-Comments name the templates that need a branch.
+Comments name the templates behind each special case.
 """
 
 import contextlib

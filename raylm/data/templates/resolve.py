@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 PLAIN = "none"
-"""Value of `template` for no template."""
+"""The `template` value that disables templating."""
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +98,8 @@ def find_reasoning_markers(
     name: str,
     options: Mapping[str, Any] = MappingProxyType({}),
 ) -> tuple[ReasoningMarkers, ...]:
-    """Returns the markers of thinking in the template of a `data.template` setting, and in the tokenizer's own one,
-    because a model keeps its markers with other prompts. Arguments and errors: see `load_chat_template`."""
+    """Returns the thinking markers from both `data.template` and the tokenizer's own template, since a model keeps its
+    markers however it's prompted. See `load_chat_template` for arguments and errors."""
     markers: list[ReasoningMarkers] = []
     if setting not in (AUTO, PLAIN):
         markers += ChatTemplate(
@@ -115,8 +115,8 @@ def find_reasoning_markers(
 def build_prompt_renderer(
     tokenizer: "PreTrainedTokenizerBase", options: Mapping[str, Any] = MappingProxyType({})
 ) -> Callable[[Sequence[Mapping[str, Any]], str], str | None] | None:
-    """Returns a function from messages and a day (2026-12-24) to the prompt in the tokenizer's own template, or to None
-    if it rejects them. Returns None without a template. options: as `data.chat_template_kwargs`."""
+    """Returns a function that renders messages and a date (2026-12-24) with the tokenizer's own template, or None if
+    there is no template. The function returns None for rejected messages. options: like `data.chat_template_kwargs`."""
     if not tokenizer.chat_template:
         return None
     template = load_chat_template(AUTO, tokenizer, tokenizer.name_or_path, options)

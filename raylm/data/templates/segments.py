@@ -22,7 +22,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Rendering:
-    """The sequences that train a row, each a list of segments.
+    """A row's training sequences, each a list of segments.
 
     dropped: description of a part that is not trained, such as one that the template drops; empty if there is none.
     """

@@ -1,4 +1,4 @@
-"""Keeps the names of control tokens in messages from becoming control tokens.
+"""Keeps message text that spells out a control token from being encoded as that token.
 
 Before a template renders a conversation, these names are replaced with placeholders. Afterwards, each name is restored
 as a separate segment that is marked literal, which the tokenizer encodes as ordinary text.
@@ -22,14 +22,14 @@ _UNESCAPED_KEYS = ("role", "type", "train", "images")
 
 
 def list_control_tokens(tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
-    """Returns the special tokens of a tokenizer, the longest first."""
+    """Returns a tokenizer's special tokens, longest first."""
     names = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}
     named = {token for token in tokenizer.all_special_tokens if token}
     return tuple(sorted(names | named, key=lambda token: (-len(token), token)))
 
 
 class ControlTokenEscaper:
-    """Replaces the names of control tokens in conversations."""
+    """Escapes control token names in conversations."""
 
     def __init__(self, tokens: Sequence[str]) -> None:
         self._pattern: re.Pattern[str] | None = None

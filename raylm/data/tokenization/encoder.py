@@ -1,4 +1,4 @@
-"""Encodes rendered rows as token ids and loss masks, many rows per call of the tokenizer.
+"""Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
 The complete rendering is encoded as one text, as a server does: encoding it in pieces would give other ids if a token
 spans two pieces. Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions
@@ -50,7 +50,7 @@ class Encoder:
     """Encodes rendered rows with a fast tokenizer."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase") -> None:
-        """tokenizer: a transformers fast tokenizer. Its padding and truncation are not used."""
+        """tokenizer: a Transformers fast tokenizer. Its padding and truncation are not used."""
         self._tokenizer = tokenizer
         self._backend = tokenizer.backend_tokenizer
         self._backend.no_padding()
@@ -61,7 +61,7 @@ class Encoder:
         self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
 
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
-        """Returns the tokens of each row, or the problem of a row that cannot be encoded.
+        """Returns each row's tokens, or a RowProblem if it can't be encoded.
 
         rows: the segments of each rendering. No special tokens are added, because a rendering contains them. The first
         token of a row never carries loss, because nothing predicts it.

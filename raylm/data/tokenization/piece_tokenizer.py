@@ -1,4 +1,4 @@
-"""Converts the content of a piece to tokens, in this process or in a Ray Data task (data/pipeline.py)."""
+"""Tokenizes a piece, either in this process or in a Ray Data task (data/pipeline.py)."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 TOKENS_VERSION = 35
-"""Part of the cache keys. Increase it with every change after which rows have other tokens or columns."""
+"""Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class PromptOptions:
 
 @dataclass(frozen=True, slots=True)
 class TokenizerSettings:
-    """All that a process needs to tokenize the rows of some files.
+    """Everything a process needs to tokenize a set of files.
 
     tokenizer: the tokenizer of `source`. Loading it would import PyTorch, which takes three times as long as unpickling
     it. None for remote code, which other processes must load themselves.
@@ -49,8 +49,8 @@ class TokenizerSettings:
     prompts: PromptOptions | None = None
 
     def compute_keys(self, tokenizer: "PreTrainedTokenizerBase") -> tuple[str, ...]:
-        """Returns for each file a digest of all that determines its tokens, except its content. The digest does not
-        depend on the path of the file, its weight, or the other files."""
+        """Returns a digest per file of everything but its content that affects its tokens. The file's path, its weight
+        and the other files don't matter."""
         template = load_template(self.config, self.source, tokenizer)
         text = template.to_jinja() if template else ""
         date = self.config.date if "strftime_now" in text else None

@@ -1,7 +1,7 @@
-"""Encodes prompts as token ids in the same way as training does.
+"""Encodes prompts as token ids exactly as training does.
 
-Servers, and the chat functions of engines, turn the names of control tokens in user text into control tokens. Engines
-use token ids as they are, so user text stays text.
+Servers and engine chat functions turn control token names in user text into real control tokens. Passing token ids
+instead keeps user text as text.
 """
 
 from collections.abc import Mapping
@@ -56,7 +56,7 @@ class PromptEncoder:
         return self._encode(self._template.render_prompt(escaped), replaced)
 
     def is_rendered(self, text: str) -> bool:
-        """Returns whether a text is a prompt to which the template was already applied."""
+        """Returns whether a prompt already has the template applied."""
         return self._template is not None and self._template.is_rendered_prompt(text)
 
     def encode_text(self, text: str) -> list[int]:

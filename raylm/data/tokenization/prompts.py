@@ -1,7 +1,7 @@
-"""Reads the prompts of online RL. Rows can have every dataset format, and the completion can be missing.
+"""Reads prompts for online RL. Any dataset format works, and the completion is optional.
 
-Prompts are read in windows like the rows of offline training (data/tokenization/window_reader.py), with the arguments
-of the reward functions.
+As in offline training, data is read in windows (data/tokenization/window_reader.py). Each prompt carries its reward
+function arguments.
 """
 
 import json
@@ -66,7 +66,7 @@ class PromptReader:
         self._use = use
 
     def tokenize(self, rows: pa.Table) -> pa.Table:
-        """Returns prompts (PROMPTS_SCHEMA) of raw rows (RAW_SCHEMA). The result contains unusable rows too."""
+        """Converts raw rows (RAW_SCHEMA) to prompts (PROMPTS_SCHEMA). Unusable rows are included."""
         return pa.Table.from_pylist([self._tokenize_row(row) for row in rows.to_pylist()], PROMPTS_SCHEMA)
 
     def _tokenize_row(self, raw: Mapping[str, Any]) -> dict[str, Any]:
@@ -123,7 +123,7 @@ class PromptReader:
         messages = [dict(message) for message in prompt.messages]
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
         if isinstance(row.get("prompt"), str) and self._encoder.is_rendered(row["prompt"]):
-            raise RowProblem("has a prompt that already has the chat template.", "Write the prompt as messages.")
+            raise RowProblem("has a prompt with the chat template already applied.", "Write the prompt as messages.")
         ids = self._encoder.encode_conversation({"messages": messages, **options})
         if len(ids) > self._max_tokens:
             limit = "data.max_seq_len - rollout.max_tokens"

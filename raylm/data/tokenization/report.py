@@ -1,4 +1,4 @@
-"""Counts of used and rejected rows of a dataset.
+"""Counts a dataset's used and rejected rows.
 
 Training, `raylm plan` and `raylm data stats` all use `make_table`, so they reject the same rows.
 """
@@ -68,7 +68,7 @@ class RejectedRow:
 
 @dataclass(frozen=True, slots=True)
 class SourceReport:
-    """Counts of one dataset.
+    """Counts for one dataset.
 
     tokens, dropped_tokens: per epoch, so a weight of 2 counts them twice. Truncated and rejected rows drop tokens.
     rejected: reason -> number of rows.
@@ -82,7 +82,7 @@ class SourceReport:
     rejected: Mapping[str, int]
 
     def add(self, other: "SourceReport") -> "SourceReport":
-        """Returns the sum with the counts of a later window."""
+        """Returns these counts plus a later window's."""
         return SourceReport(
             self.path,
             rows=self.rows + other.rows,
@@ -115,7 +115,7 @@ class SourceReport:
 
 @dataclass(frozen=True, slots=True)
 class DataReport:
-    """Counts of the rows of a window, or of several.
+    """Row counts for one or more windows.
 
     used: number of rows that are used.
     rejected: the rows that are not used. A sum of reports has only each dataset's first row of each reason.
@@ -146,7 +146,7 @@ class DataReport:
 
     @classmethod
     def from_summary(cls, summary: Mapping[str, Any]) -> "DataReport":
-        """Returns the counts of `summarize`."""
+        """Rebuilds a report from the output of `summarize`."""
         return cls(
             **{name: summary[name] for name in _COUNTS},
             rejected=(),
@@ -156,8 +156,8 @@ class DataReport:
         )
 
     def add(self, other: "DataReport") -> "DataReport":
-        """Returns the sum with the report of a later window. Its size does not depend on the number of rows.
-        `unused_content` stays that of the first window."""
+        """Returns this report merged with a later window's. Its size doesn't grow with the row count, and
+        `unused_content` still comes from the first window."""
         first_rows: dict[tuple[int, str], RejectedRow] = {}
         for row in (*self.rejected, *other.rejected):
             first_rows.setdefault((row.source, row.reason), row)
@@ -184,14 +184,14 @@ class DataReport:
         self.check_malformed(on_bad_row)
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
-            raise DataError(where, f"no row can be used{detail}.", _describe_first_bad_row(self.rejected))
+            raise DataError(where, f"has no usable rows{detail}.", _describe_first_bad_row(self.rejected))
         self.check_bad_ratio(where, max_bad_ratio, is_partial=is_partial)
         self.warn_about_omitted(where)
         for source in self.sources:
             if source.drops_many_tokens:
                 source.warn_about_dropped_tokens(where)
             elif not source.used and not is_partial:
-                logger.warning("%s: no row of %s is used", where, source.path)
+                logger.warning("%s: no rows from %s are used", where, source.path)
 
     def check_bad_ratio(self, where: str, max_bad_ratio: float, *, is_partial: bool, remedy: str = "") -> None:
         """Raises DataError if a dataset has too many rejected rows. Blank rows don't count."""
@@ -224,7 +224,7 @@ class DataReport:
                 raise DataError(row.where, row.problem, remedy)
 
     def check_unused_content(self) -> None:
-        """Raises DataError if the detected format of a file leaves a column with content unused."""
+        """Raises DataError if a file's detected format leaves a content column unused."""
         if self.unused_content:
             raise self.unused_content[0].to_error()
 
@@ -250,7 +250,7 @@ class DataReport:
         total = sum(source.tokens for source in self.sources)
         if len(self.sources) > 1 and total:
             fractions = ", ".join(f"{source.path} {source.tokens / total:.1%}" for source in self.sources)
-            line += f"; fractions of an epoch's tokens: {fractions}"
+            line += f"; share of tokens per epoch: {fractions}"
         return line
 
     def summarize(self) -> dict[str, Any]:
@@ -263,7 +263,7 @@ class DataReport:
         }
 
     def write_rejected(self, path: Path, *, append: bool = False) -> None:
-        """Writes each rejected row that is not blank as a line of JSON. Creates no file if there are none."""
+        """Writes the non-blank rejected rows as JSON Lines. Creates no file if there are none."""
         if bad_rows := [row for row in self.rejected if row.reason != BLANK]:
             with path.open("a" if append else "w", encoding="utf-8") as file:
                 file.writelines(row.to_json() + "\n" for row in bad_rows)
@@ -278,7 +278,7 @@ def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> str:
     if first is None:
         return ""
     remedy = f" {_FIX_LENGTH}" if first.reason == "too_long" else ""
-    return f"The first: {first.where} {first.problem}{remedy}"
+    return f"First bad row: {first.where} {first.problem}{remedy}"
 
 
 def make_table(
@@ -289,8 +289,7 @@ def make_table(
     *,
     whole_blocks: Sequence[pa.Table] = (),
 ) -> tuple[TokenTable, DataReport]:
-    """Returns the usable sequences of the datasets, and the counts of all their rows. Raises DataError for
-    a file that could not be read.
+    """Returns the datasets' usable sequences and row counts. Raises DataError if a file couldn't be read.
 
     blocks: tokenized rows in file order. Counts and estimates need only the columns of HEAD_SCHEMA.
     prompts: set if the rows are used as prompts.

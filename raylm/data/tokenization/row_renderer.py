@@ -1,4 +1,4 @@
-"""Renders parsed rows as segments of text, each with a flag that says whether it carries loss.
+"""Renders parsed rows as text segments, each with a loss flag.
 
 This is the step before encoding (row_tokenizer.py). It applies the chat template, the system prompt of `data.system`
 and `data.loss_on`, and adds start and end tokens to plain text.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
 _NO_SYSTEM = "data.system, because these rows have no chat template: to get one, name their columns prompt and response"
-_FOREIGN_MARKUP = "control tokens of another model, such as <s> or [INST], which stay text: check data.template"
+_FOREIGN_MARKUP = "another model's control tokens, such as <s> or [INST], which stay text: check data.template"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class RowRenderer:
         template: ChatTemplate | None,
         images: ImageTokenExpander,
     ) -> None:
-        """files: the argument `file` of the methods is an index of this list.
+        """files: the list that each method's `file` argument indexes.
         template: None if the model has none, so that only plain text can be used.
         """
         self._config = config
@@ -74,7 +74,7 @@ class RowRenderer:
         return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
 
     def render(self, row: ParsedRow, file: int) -> Rendering:
-        """Returns the sequences that a conversation or text is trained as, with loss flags. Raises RowProblem.
+        """Returns the training sequences for a conversation or text, with loss flags. Raises RowProblem.
 
         There are several if the template rewrites earlier turns.
         """
@@ -105,10 +105,10 @@ class RowRenderer:
         template = self._template
         if template is None:
             raise RowProblem(
-                "is a conversation, and the tokenizer has no chat template.", "Set data.template to a preset."
+                "is a conversation, but the tokenizer has no chat template.", "Set data.template to a preset."
             )
         if not any(message["role"] == "assistant" for message in conversation["messages"]):
-            raise RowProblem("has no assistant message, so nothing to train on.")
+            raise RowProblem("has no assistant message to train on.")
         end_tokens = template.get_end_tokens()
         messages = [dict(message) for message in conversation["messages"]]
         for message in messages:

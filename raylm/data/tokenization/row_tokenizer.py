@@ -53,7 +53,7 @@ HEAD_SCHEMA = pa.schema(
 )
 """Columns of a tokenized sequence without its tokens.
 
-length: number of tokens, also of a row that is too long and has no tokens here.
+length: number of tokens, even for an overlong row whose tokens aren't stored.
 unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's packed on its own.
 digest: equal for equal tokens.
 prompt, whole: see SplitHashes.
@@ -98,7 +98,7 @@ class _TokenizedRow:
 
 
 class RowTokenizer:
-    """Converts the text of a row to tokens, with a tokenizer, a template and the settings of `data`."""
+    """Tokenizes rows with a tokenizer, a template and the `data` settings."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class RowTokenizer:
         template: ChatTemplate | None,
         load_processor: "Callable[[], ProcessorMixin] | None" = None,
     ) -> None:
-        """files: the `file` of a row is an index of this list.
+        """files: the list that a row's `file` indexes.
         template: None if the model has none, so that only plain text can be used.
         load_processor: loads the processor of a vision-language model. Without it, rows with images are rejected.
         """
@@ -195,13 +195,13 @@ class RowTokenizer:
         if len(sides) == 1:
             return sides[0]
         if any(len(side.sequences) > 1 for side in sides):
-            raise RowProblem("has a completion of several turns, and the chat template rewrites earlier turns.")
+            raise RowProblem("has a multi-turn completion, but the chat template rewrites earlier turns.")
         first, second = (side.sequences[0] for side in sides)
         if rendered.conversations.kind == PAIRS and np.array_equal(first.input_ids, second.input_ids):
             limit = self._config.max_seq_len
             is_truncated = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
             where = f" within data.max_seq_len={limit}" if is_truncated else ""
-            raise UnusedRow("equal", f"has equal chosen and rejected completions{where}.")
+            raise UnusedRow("equal", f"has identical chosen and rejected completions{where}.")
         joined = TokenSequence(
             np.concatenate([first.input_ids, second.input_ids]),
             np.concatenate([first.loss_mask, second.loss_mask]),
@@ -231,7 +231,7 @@ class RowTokenizer:
         if not kept and longest > limit:
             raise UnusedRow("too_long", f"has {longest} tokens, more than data.max_seq_len={limit}.", longest)
         if not kept:
-            raise UnusedRow("no_loss", "has no token that carries loss.")
+            raise UnusedRow("no_loss", "has no tokens to train on.")
         omitted = row.omitted
         if rendering.dropped:
             omitted.append(rendering.dropped)
@@ -249,7 +249,7 @@ class RowTokenizer:
         if len(ids) and not 0 <= ids.min() <= ids.max() < self._vocab_size:
             raise RowProblem(
                 f"has token ids from {ids.min()} to {ids.max()}, but the tokenizer has only {self._vocab_size} tokens.",
-                "Tokenize the data with the tokenizer of this model.",
+                "Tokenize the data with this model's tokenizer.",
             )
         self._images.check_ids(ids)
         mask = labels != IGNORE_INDEX

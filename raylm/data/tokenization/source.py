@@ -1,4 +1,4 @@
-"""Loads the tokenizer and the chat template with which the rows of dataset files are tokenized."""
+"""Loads the tokenizer and chat template for a dataset."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ _UNSUPPORTED_VISION_TYPES = ("gemma4", "gemma4_unified", "llama4", "mllama")
 
 @dataclass(frozen=True, slots=True)
 class TokenizerSource:
-    """Location of the tokenizer, from which workers load it. name: name of the model, for messages."""
+    """Where workers load the tokenizer from. name: the model name, for messages."""
 
     folder: str
     name: str
@@ -34,11 +34,11 @@ class TokenizerSource:
         return load_tokenizer(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
-        """Returns the processor of a vision-language model, or the tokenizer of another model. Raises ModelError if
-        raylm cannot pass images to the model."""
+        """Returns a vision-language model's processor, or any other model's tokenizer. Raises ModelError if raylm can't
+        pass images to the model."""
         model_type = read_config_json(self.folder, self.revision).get("model_type")
         if model_type in _UNSUPPORTED_VISION_TYPES:
-            problem = f"raylm cannot train or score models of the type {model_type} on images."
+            problem = f"raylm cannot train or score {model_type} models on images."
             raise ModelError(self.name, problem, "Remove the images, or use a model that docs/vision.md lists.")
         return load_processor(self.folder, revision=self.revision, trust_remote_code=self.trust_remote_code)
 
@@ -51,7 +51,7 @@ def build_row_tokenizer(
     *,
     text_only: bool = False,
 ) -> RowTokenizer:
-    """Returns the tokenizer of the rows of these files. Raises DataError and ModelError if a template is not supported.
+    """Returns a RowTokenizer for these files. Raises DataError and ModelError for an unsupported template.
 
     tokenizer: the tokenizer of `source`, if it is already loaded.
     text_only: whether to reject rows with images.

@@ -1,4 +1,4 @@
-"""The tokenized sequences of a window, and access to their tokens."""
+"""Stores a window's tokenized sequences and looks up their tokens."""
 
 import hashlib
 from collections.abc import Iterator, Sequence
@@ -31,8 +31,7 @@ class SourceWeights:
 
 @dataclass(frozen=True)
 class TokenTable:
-    """Usable sequences. Each column has one value per sequence. Workers read a table from Ray's object store without a
-    copy.
+    """Usable sequences, with one value per sequence in each column. Reads from Ray's object store are zero-copy.
 
     lengths: int32, number of tokens.
     unit_lengths: int32, the space that packing reserves. Usually that's the length, but a conversation's turns are one
@@ -68,7 +67,7 @@ class TokenTable:
 
     @cached_property
     def views(self) -> "_StoredViews":
-        """The columns of `stored` in the form in which `gather_sequences` reads them fastest."""
+        """The `stored` columns, laid out for fast access by `gather_sequences`."""
         table = self.stored
         input_ids, mask = (_combine_chunks(table[name]) for name in ("input_ids", "loss_mask"))
         origins = np.empty(table.num_rows, ROW_ORIGIN)
@@ -91,7 +90,7 @@ _ARRAYS = ("lengths", "unit_lengths", "rows", "digests", "prompts")
 
 
 def join_tables(tables: Sequence[TokenTable]) -> TokenTable:
-    """Returns the sequences of several tables of the same datasets, one table after the other."""
+    """Concatenates tables that come from the same datasets."""
     columns = {name: np.concatenate([getattr(table, name) for table in tables]) for name in _ARRAYS}
     weights = replace(tables[0].weights, sources=np.concatenate([table.weights.sources for table in tables]))
     stored = pa.concat_tables(table.stored for table in tables).combine_chunks()

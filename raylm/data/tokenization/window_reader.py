@@ -1,8 +1,8 @@
-"""Reads the tokens of a window (data/sources/windows.py): from the cache, or with Ray Data.
+"""Reads a window's tokens (data/sources/windows.py) from the cache, or computes them with Ray Data.
 
-The cache has one file per piece, so a new mix of datasets or an appended row keeps the other files. Only the process
-that reads windows uses the cache: the driver, or the feeder on its node (training/feeder.py). Its memory is a few
-windows for any size of the data.
+The cache has one file per piece, so changing the dataset mix or appending a row leaves the other files valid. Only the
+process that reads windows uses the cache: the driver, or the feeder on its node (training/feeder.py). It holds just a
+few windows in memory, however large the data is.
 """
 
 import logging
@@ -61,7 +61,7 @@ class _PartTokens(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class WindowedDataset:
-    """Datasets that are divided into windows. It contains no tokens, and can be sent to another process.
+    """Datasets divided into windows. It holds no tokens and can be sent to another process.
 
     pieces: in the order of the files.
     keys: for each file, the part of the names in the cache that does not depend on the piece.
@@ -94,7 +94,7 @@ def open_dataset(
 ) -> WindowedDataset:
     """Lists the pieces of datasets, and divides them into windows. Tokenizes nothing. Raises DataError and ModelError.
 
-    files: those of `sources`.
+    files: the files in `sources`.
     scratch: see PieceSource.
     prompts: set if the rows are read as prompts. They are not cached, because their tokens name the path of the file.
     in_one_window: whether to ignore `data.window_bytes`.
@@ -129,9 +129,9 @@ def tokenize_files(
     files: Sequence[SourceFile] = (),
     prompts: PromptOptions | None = None,
 ) -> tuple[TokenTable, DataReport]:
-    """Returns all rows of datasets as one window, in the order of the files. Evaluation reads its rows in this way.
+    """Returns whole datasets as a single window, in file order. This is how evaluation reads its rows.
 
-    Problems of rows are in the report. Raises DataError if a file cannot be read.
+    Bad rows are listed in the report. Raises DataError if a file cannot be read.
 
     files: the files of the datasets, if they are already listed.
     """
@@ -154,7 +154,7 @@ class WindowReader:
         is_background: bool = False,
         wrong_kinds: Mapping[str, str] | None = None,
     ) -> None:
-        """name: of its executions in Ray's dashboard, before the number of the window.
+        """name: shown in Ray's dashboard, followed by the window number.
         is_background: whether workers train at the same time.
         wrong_kinds: kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
         malformed, so that a run that has started can skip them.
@@ -166,12 +166,12 @@ class WindowReader:
         self._wrong_kinds = wrong_kinds or {}
         self._has_warned = False
         self.num_tokenized = 0
-        """Number of pieces that were not in the cache so far."""
+        """Number of cache misses so far, in pieces."""
 
     def read(self, number: int) -> tuple[TokenTable, DataReport]:
-        """Returns the usable sequences of a window in the order of the files, and the counts of all its rows.
+        """Returns a window's usable sequences in file order, along with its row counts.
 
-        Problems of rows are in the report. Raises DataError if a file cannot be read or has changed.
+        Bad rows are listed in the report. Raises DataError if a file cannot be read or has changed.
         """
         dataset = self._dataset
         parts = dataset.windows[number]
@@ -191,7 +191,7 @@ class WindowReader:
         return replace(table, weights=replace(table.weights, rows_before=self._rows_before[number])), report
 
     def read_all(self, first: int = 0) -> Iterator[tuple[TokenTable, DataReport]]:
-        """Yields the results of `read` from a window on."""
+        """Yields the result of `read` for a window and every window after it."""
         return map(self.read, range(first, len(self._dataset.windows)))
 
     def read_sample(self) -> TokenTable:
@@ -241,7 +241,9 @@ class WindowReader:
             cache.write(self._get_name(tokens.part.piece), tokens.encoded)
         except OSError as error:
             if not self._has_warned:
-                logger.warning("%s: cannot write the cache, so these rows are tokenized again: %s", cache.where, error)
+                logger.warning(
+                    "%s: cannot write the cache, so these rows will be tokenized again: %s", cache.where, error
+                )
             self._has_warned = True
 
     def _get_name(self, piece: DataPiece) -> str:

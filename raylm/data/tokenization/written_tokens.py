@@ -22,7 +22,7 @@ _MARKUP = re.compile(
 
 
 class WrittenTokens:
-    """Finds the start and end tokens of a tokenizer, and the control tokens of other models, in texts."""
+    """Finds this tokenizer's start and end tokens, and other models' control tokens, in text."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase") -> None:
         controls = list_control_tokens(tokenizer)
@@ -33,7 +33,7 @@ class WrittenTokens:
         self._names = {str(token) for token in tokenizer.added_tokens_decoder.values()} | set(controls)
 
     def strip_ends(self, text: str, template_ends: Sequence[str]) -> str:
-        """Returns a text without the end tokens at its end, because the rendering adds one."""
+        """Strips trailing end tokens, because rendering adds one."""
         ends = (*template_ends, *self._ends)
         while ends and text.rstrip().endswith(ends):
             text = text.rstrip()
@@ -46,7 +46,7 @@ class WrittenTokens:
         return self._separator.split(text)
 
     def find_foreign_markup(self, text: str) -> str:
-        """Returns the first control token of other models in a text, or "" if there is none."""
+        """Returns the first control token that belongs to a different model, or "" if there is none."""
         if "<" not in text and "[" not in text:
             return ""
         names = (match[0].strip() for match in _MARKUP.finditer(text))

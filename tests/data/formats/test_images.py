@@ -160,7 +160,7 @@ def test_the_mark_of_an_image_that_is_missing_is_refused(
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
     problem = (
         "contains <image>, but has no images. If they are in the column image_path, add `images: image_path` to the "
-        "`columns` of the dataset."
+        "dataset's `columns`."
     )
     assert [row["problem"] for row in _table(vision_model_dir, data)] == [problem, problem, problem, ""]
     assert [row["problem"] for row in _table(tiny_model_dir, data)] == [""] * 4
@@ -232,7 +232,7 @@ def test_a_changed_image_is_an_error(tmp_path: Path) -> None:
     Image.new("RGB", (4, 4)).save(path)
     _, address = inspect_image(str(path))
     Image.new("RGB", (4, 4), "red").save(path)
-    with pytest.raises(RowProblem, match=r"a\.png has changed since the run was started"):
+    with pytest.raises(RowProblem, match=r"a\.png has changed since the run started"):
         load_image(address)
 
 

@@ -130,9 +130,9 @@ def test_rows_that_train_differently_have_different_digests(tokenizer: Any) -> N
 
 
 UNUSED = {
-    "equal answers": ({**PAIR, "chosen": "no"}, "equal", "has equal chosen and rejected completions."),
-    "equal conversations": ({"chosen": chat("a", "b"), "rejected": chat("a", "b")}, "equal", "has equal"),
-    "an empty side": ({**PAIR, "rejected": " "}, "empty", "has a rejected completion without text."),
+    "equal answers": ({**PAIR, "chosen": "no"}, "equal", "has identical chosen and rejected completions."),
+    "equal conversations": ({"chosen": chat("a", "b"), "rejected": chat("a", "b")}, "equal", "has identical"),
+    "an empty side": ({**PAIR, "rejected": " "}, "empty", "has an empty rejected completion."),
     "equal once shortened": (
         {**PAIR, "chosen": "yes " * 90 + "a", "rejected": "yes " * 90 + "b"},
         "equal",

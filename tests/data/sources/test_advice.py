@@ -424,7 +424,7 @@ def test_blank_texts_do_not_count_as_bad_rows(tokenizer: Any, tmp_path: Path) ->
         assert texts_of(train_on(write(tmp_path / name, rows), tokenizer)) == {ANSWER}
     with pytest.raises(DataError, match=r"1 of 2 rows are rejected \(empty 1\).* line 5"):
         train_on(write(tmp_path / "b.jsonl", [*rows, {"prompt": QUESTION, "response": ""}]), tokenizer)
-    with pytest.raises(DataError, match="no row can be used"):
+    with pytest.raises(DataError, match="has no usable rows"):
         train_on(write(tmp_path / "c.jsonl", rows[:2]), tokenizer)
 
 

@@ -142,7 +142,7 @@ def test_copies_go_to_the_scratch_folder_if_the_cache_cannot_be_written(tmp_path
     assert _read(source, source.list_pieces()) == _read_plainly(source)
     shutil.rmtree(source.scratch)
     source.scratch.write_text("")
-    with pytest.raises(DataError, match=r"a\.jsonl\.gz: its rows cannot be copied to .*scratch.* Free space"):
+    with pytest.raises(DataError, match=r"a\.jsonl\.gz: its rows cannot be copied to .*scratch.* Free up space"):
         source.list_pieces()
 
 

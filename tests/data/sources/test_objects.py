@@ -87,7 +87,7 @@ def test_a_config_object_refuses_objects(value: Any) -> None:
     "space", [{"data.train": {"choice": [FRAME, FRAME]}}, {"data": {"eval": [{"choice": ["a.jsonl", ROWS]}]}}]
 )
 def test_a_search_space_refuses_objects(space: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"space.data.\w+: a search space cannot have objects"):
+    with pytest.raises(ConfigError, match=r"space.data.\w+: a search space cannot use Python objects"):
         raylm.sweep({"base": BASE, "space": space, "search": "grid"})
 
 

@@ -173,7 +173,7 @@ def test_not_utf8(tmp_path: Path) -> None:
     (row,) = _read(tmp_path, b'{"type": "\xff"}', "a.json")
     assert row.problem.startswith("is not UTF-8 text")
     (row,) = _read(tmp_path, b"question;answer\na;\xfc\n", "a.csv")
-    assert row.problem.endswith("Save it as UTF-8. In Excel, this is the file type CSV UTF-8.")
+    assert row.problem.endswith("Save it as UTF-8. In Excel, choose the file type CSV UTF-8.")
     rows = _read(tmp_path, b'{"a": 1}\n{"b": "\xff"}\n{"c": 1}', "a.jsonl")
     assert [row.line for row in rows if row.text is None] == [2]
 

@@ -291,9 +291,9 @@ def test_calls_are_trained_with_their_arguments_and_ids(tokenizer: Any) -> None:
         (
             CALLS.replace("{{ m.content }}", "{{ '' if m.role == 'tool' else m.content }}"),
             CALLING,
-            "the result of a tool",
+            "a tool result",
         ),
-        (CALLS, [user("a"), bot("yes", reasoning="hm")], "the thinking of an assistant turn"),
+        (CALLS, [user("a"), bot("yes", reasoning="hm")], "an assistant turn's thinking"),
         (
             CALLS.replace("in messages", "in messages if m.role != 'system'"),
             [{"role": "system", "content": "S"}, *CHAT],
@@ -313,9 +313,7 @@ def test_what_a_server_would_not_show_either_is_counted(tokenizer: Any) -> None:
     assert _template(tokenizer).render({"messages": CHAT, "tools": TOOLS}).dropped.startswith("the list of tools")
     cuts = TURNS.replace("{{ m.content }}END", "{{ m.content.split('</think>')[-1] }}<|im_end|>")
     thinks = [user("a"), bot("<think>hm</think>yes")]
-    assert (
-        _template(tokenizer, cuts).render({"messages": thinks}).dropped.startswith("the thinking of an assistant turn")
-    )
+    assert _template(tokenizer, cuts).render({"messages": thinks}).dropped.startswith("an assistant turn's thinking")
     assert not _template(tokenizer).render({"messages": thinks}).dropped
 
 

@@ -221,7 +221,11 @@ def test_thinking(complete: Any) -> None:
         ("empty", TWO, "the template empty rejects it: system messages are not supported"),
         ("llama3", ASKS, "the template llama3 rejects it: tools are not supported"),
         ("llama3", {"messages": ASKS["messages"]}, "the template llama3 rejects it: tool calls are not supported"),
-        ("chatml", {"messages": [user("a"), bot("b", reasoning="c")]}, "the template chatml drops the thinking"),
+        (
+            "chatml",
+            {"messages": [user("a"), bot("b", reasoning="c")]},
+            "the template chatml drops an assistant turn's thinking",
+        ),
         (
             "gemma3",
             {"messages": [user("a"), user("b"), bot("c")]},

@@ -17,4 +17,4 @@ def test_prompts_without_a_system_text_get_that_of_the_settings(tiny_model_dir: 
     assert json.loads(row["row"])["prompt"] == "hi"
     rendered = "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\n"
     (row,) = reader.tokenize(table_of([json.dumps({"prompt": rendered})])).to_pylist()
-    assert row["problem"].startswith("has a prompt that already has the chat template")
+    assert row["problem"].startswith("has a prompt with the chat template already applied")

@@ -63,9 +63,9 @@ def test_quarantine_continues_below_the_limit_and_writes_the_rows(tmp_path: Path
 
 
 def test_all_rows_rejected() -> None:
-    with pytest.raises(DataError, match=r"data\.train: no row can be used \(too_long 1\)\. The first: a\.json"):
+    with pytest.raises(DataError, match=r"data\.train: has no usable rows \(too_long 1\)\. First bad row: a\.json"):
         _report(LONG, used=0).check("data.train", on_bad_row="error", max_bad_ratio=1)
-    with pytest.raises(DataError, match="no row can be used"):
+    with pytest.raises(DataError, match="has no usable rows"):
         _report(used=0).check("data.train", on_bad_row="error", max_bad_ratio=1)
 
 
@@ -99,7 +99,7 @@ def test_a_sum_is_checked_by_its_counts_and_not_by_the_rows_that_it_keeps() -> N
     total = _report(LONG, LONG).add(_report(LONG, LONG))
     assert total.rejected == (LONG,)
     total.check("data.train", on_bad_row="error", max_bad_ratio=0.2)
-    with pytest.raises(DataError, match=r"4 of 20 rows are rejected \(too_long 4\).* The first: a\.json: row 5"):
+    with pytest.raises(DataError, match=r"4 of 20 rows are rejected \(too_long 4\).* First bad row: a\.json: row 5"):
         total.check("data.train", on_bad_row="error", max_bad_ratio=0.19)
 
 

@@ -400,7 +400,7 @@ def test_tokens_of_another_tool_are_used_as_they_are(tokenizer: Any) -> None:
             {"input_ids": [5, 6], "labels": [6, -100]},
             "has label 6 for token 5. A label must be equal to its token",
         ),
-        ({"input_ids": [5, 6], "labels": [5]}, "labels has 1 values, and input_ids has 2"),
+        ({"input_ids": [5, 6], "labels": [5]}, "labels has 1 values, but input_ids has 2"),
         ({"input_ids": [5, 10**6]}, "has token ids from 5 to 1000000, but the tokenizer has"),
         ({"input_ids": "5"}, "input_ids is not a list of integers"),
     ],
@@ -414,4 +414,4 @@ def test_the_token_of_an_image_is_refused_without_its_image(vision_model_dir: Pa
     source = TokenizerSource(str(vision_model_dir), "tiny")
     rows = build_row_tokenizer([SourceFile("a.json")], DataConfig(train="a.json"), source)
     ids = source.load().encode("see <image>", add_special_tokens=False)
-    assert "has the token of an image, but no images" in _table(rows, {"input_ids": ids})["problem"][0]
+    assert "has an image token but no images" in _table(rows, {"input_ids": ids})["problem"][0]

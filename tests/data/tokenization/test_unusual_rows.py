@@ -121,7 +121,7 @@ NASTY: list[tuple[str, str, str]] = [
         "a system prompt and a system message",
     ),
     ("only questions", _chat(U), "has no assistant message"),
-    ("every turn silent", _chat(U, _bot("no", train=False)), "has no token that carries loss"),
+    ("every turn silent", _chat(U, _bot("no", train=False)), "has no tokens to train on"),
     ("a call the template leaves out", _chat(U, _bot(None, tool_calls=[CALL])), "drops a tool call"),
     ("a call by the user", _chat({**U, "tool_calls": [CALL]}, A), "but its role is user"),
     (

@@ -175,7 +175,7 @@ def test_a_cache_that_cannot_be_written_gives_one_warning(
     (tmp_path / "cache").write_text("")
     assert _read(dataset) == _read_plainly(dataset)
     (warning,) = caplog.messages
-    assert "cannot write the cache, so these rows are tokenized again" in warning
+    assert "cannot write the cache, so these rows will be tokenized again" in warning
 
 
 def test_without_a_cache_nothing_is_stored(

@@ -376,7 +376,7 @@ def test_rows_that_would_stop_a_run_stop_its_plan(
         assert plan.rejected == {"malformed": 1}
         assert any("malformed 1" in line for line in format_plan(plan))
     path.write_text(json.dumps({"prompt": "a", "response": "yes " * 2000}))
-    with pytest.raises(DataError, match=rf"data\.{setting}: no row can be used \(too_long 1\)"):
+    with pytest.raises(DataError, match=rf"data\.{setting}: has no usable rows \(too_long 1\)"):
         make_plan(data)
 
 
