@@ -1,7 +1,7 @@
 """raylm: fine-tune, evaluate and serve large language models in one Ray-native system (docs/python.md).
 
-Each function does the same as the command of its name. Classes are imported when they are first used, and heavy
-packages when a function is called and its configuration is valid.
+Each function mirrors the command of the same name. To keep imports fast, classes load on first use, and heavy
+packages load only once a function has validated its configuration.
 """
 
 import importlib

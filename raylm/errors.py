@@ -1,14 +1,14 @@
-"""Errors that the user can fix, with one class for each kind.
+"""Exceptions for problems the user can fix.
 
-Each error names the place, the problem and the solution. Every other exception is a bug in raylm and keeps its
-traceback. `Exception` gets the arguments unchanged, so errors can be pickled and sent from Ray workers to the driver.
+Each one says where the problem is, what's wrong and what to do. Any other exception is a bug in raylm and keeps its
+traceback. Arguments are passed to `Exception` unchanged so that errors can be pickled from Ray workers to the driver.
 """
 
 from collections.abc import Iterable
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
-    """Returns the end of a message about an unknown name: the most similar known name, or all known names."""
+    """Returns a hint for an unknown name: the closest match, or else the list of known names."""
     import difflib
 
     names = list(known)
@@ -17,12 +17,12 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
 
 
 def suggest_extra(extra: str) -> str:
-    """Returns the advice to install an extra. It names a folder, because raylm is not published on PyPI."""
+    """Returns instructions for installing an extra from source, since raylm isn't on PyPI."""
     return f"In raylm's source folder, run: pip install -e '.[{extra}]' (see docs/installation.md)."
 
 
-TORCHVISION = "If torchvision is installed, it must fit PyTorch: see docs/vision.md."
-"""What to do if transformers cannot import the classes of a model."""
+TORCHVISION = "If torchvision is installed, it must match your PyTorch build: see docs/vision.md."
+"""Advice for when Transformers can't import a model's classes."""
 
 
 def first_line(error: BaseException) -> str:
@@ -62,52 +62,52 @@ class RaylmError(Exception):
 
 
 class ConfigError(RaylmError):
-    """A configuration that cannot be read, or has invalid or contradicting values."""
+    """The configuration can't be read, or has invalid or conflicting values."""
 
 
 class UnscoredError(ConfigError):
-    """A generation batch or an evaluation in which too many rollouts have no reward. All ranks raise it together."""
+    """Too many rollouts in a generation batch or evaluation have no reward. Raised on all ranks together."""
 
 
 class DataError(RaylmError):
-    """A dataset file or row that cannot be used."""
+    """A dataset file or row can't be used."""
 
 
 class LateDataError(DataError):
-    """Data that a step needs and cannot use. All ranks raise it together, after a checkpoint of the steps before."""
+    """Unusable data turned up mid-training. Raised on all ranks together, after checkpointing the completed steps."""
 
 
 class ModelError(RaylmError):
-    """A model folder, tokenizer or adapter that cannot be loaded, or does not fit the configuration."""
+    """A model, tokenizer or adapter can't be loaded, or doesn't match the configuration."""
 
 
 class MissingVllmError(ModelError):
-    """A model that needs vLLM on a machine where vLLM is not installed."""
+    """The model needs vLLM, which isn't installed."""
 
 
 class RunDirError(RaylmError):
-    """A run directory that cannot be written, or that belongs to another run."""
+    """The run directory isn't writable, or belongs to a different run."""
 
 
 class StorageError(RunDirError):
-    """A run's object storage that cannot be reached, or that refuses a request."""
+    """The run's object storage is unreachable or rejected a request."""
 
 
 class CheckpointError(RaylmError):
-    """A checkpoint that cannot be written, is incomplete, or belongs to another configuration."""
+    """A checkpoint can't be written, is incomplete, or was saved with a different configuration."""
 
 
 class ClusterError(RaylmError):
-    """A cluster that cannot be reached or lacks resources."""
+    """The cluster is unreachable or doesn't have enough resources."""
 
 
 class ClusterTokenError(ClusterError):
-    """A cluster that requires a token which this process does not have."""
+    """The cluster requires a token that this process doesn't have."""
 
 
 class TrainingError(RaylmError):
-    """A training run that cannot continue, for example because the loss is not finite."""
+    """Training can't continue, for example because the loss is NaN or infinite."""
 
 
 class ServingError(RaylmError):
-    """A server that cannot start, or a request to one that failed."""
+    """A server failed to start, or a request to it failed."""

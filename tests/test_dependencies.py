@@ -102,4 +102,4 @@ def test_a_torchvision_that_does_not_fit_pytorch_is_named(tiny_model_dir: Path, 
     path = os.pathsep.join([str(tmp_path), str(ROOT)])
     command = [sys.executable, "-c", LOAD_TWICE, str(tiny_model_dir)]
     done = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True)
-    assert done.stdout.count("If torchvision is installed, it must fit PyTorch") == 2, done.stderr
+    assert done.stdout.count("If torchvision is installed, it must match your PyTorch") == 2, done.stderr

@@ -1,4 +1,4 @@
-"""The `raylm` command. entry.py parses the command line; each other file declares and runs a group of commands."""
+"""The `raylm` CLI. entry.py parses the command line, and the other modules each implement a group of commands."""
 
 from raylm.cli.entry import main, parse
 

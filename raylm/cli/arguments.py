@@ -18,7 +18,7 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
-    """Returns the object to which the commands `raylm NAME …` are added."""
+    """Adds the command group `raylm NAME …` and returns it."""
     return commands.add_parser(name, help=summary).add_subparsers(required=True, metavar="COMMAND")
 
 
@@ -45,8 +45,8 @@ def find_class(name: str) -> "type[BaseConfig]":
 
 
 def is_setting(item: str, config_class: str) -> bool:
-    """Returns whether an argument is a setting and not a prompt, which can contain `=` too. Raises ConfigError if it
-    looks like a misspelled setting."""
+    """Tells settings from prompts, which can also contain `=`. Raises ConfigError for what looks like a misspelled
+    setting."""
     key, sign, _ = item.partition("=")
     first = key.split(".")[0]
     known = find_class(config_class).model_fields

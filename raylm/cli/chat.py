@@ -1,7 +1,7 @@
 """Chat in the terminal with any OpenAI-compatible server.
 
-/image adds an image to the next message, /reset starts a new conversation, /quit or the end of the input leaves, and
-ctrl-c stops the current response.
+/image attaches an image to the next message, /reset starts a new conversation, /quit or EOF exits, and Ctrl-C stops the
+current response.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +16,7 @@ from raylm.utils.urls import hide_secrets
 if TYPE_CHECKING:
     from openai import OpenAI
 
-HELP = "/image FILE adds an image, /reset starts over, /quit leaves, ctrl-c stops a response."
+HELP = "/image FILE adds an image, /reset starts over, /quit exits, Ctrl-C stops a response."
 
 
 def chat_in_terminal(
@@ -38,7 +38,7 @@ def chat_in_terminal(
     max_tokens: maximum length of a response, by default the rest of the context.
     model: name of a model or adapter, by default the first that the server lists.
     images: data: URLs of images for the first message.
-    once: the only prompt; the chat ends after its response.
+    once: a single prompt to answer before exiting.
 
     Raises ServingError if the server does not respond or does not serve the model.
     """

@@ -1,4 +1,4 @@
-"""The commands data preview, stats, convert, prepare and templates."""
+"""`raylm data`: preview, stats, convert, prepare and templates."""
 
 import contextlib
 import dataclasses
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
     from raylm.data.tokenization.source import TokenizerSource
 
-_CONFIG_HELP = "YAML configuration, or datasets (as data.train) with model.path=MODEL"
+_CONFIG_HELP = "YAML configuration, or datasets followed by model.path=MODEL"
 
 
 def add(commands: Commands) -> None:
@@ -37,14 +37,14 @@ def add(commands: Commands) -> None:
     convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
     convert.add_argument("source", help="file, folder, pattern, URL, hf://ORG/NAME, or {path: …, columns: …}")
     convert.add_argument("target", help="output file, such as rows.jsonl")
-    convert.add_argument("--format", default="auto", help="format of the rows (default: detected from their keys)")
+    convert.add_argument("--format", default="auto", help="dataset format (default: detected from each row's keys)")
     convert.add_argument(
-        "--columns", nargs="+", default=[], metavar="KEY=NAME", help="key of the format=key in the data"
+        "--columns", nargs="+", default=[], metavar="KEY=NAME", help="column mapping, such as question=problem"
     )
     prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
     prepare.add_argument("config", help=_CONFIG_HELP)
     add_overrides(prepare)
-    add_command(data, "templates", _list_templates, "list conversation templates and dataset formats")
+    add_command(data, "templates", _list_templates, "list chat templates and dataset formats")
 
 
 def _load_config(options: Namespace, command: str) -> "TrainConfig":
@@ -130,7 +130,9 @@ def _convert(options: Namespace) -> None:
         source = {"path": options.source, "format": options.format, "columns": columns}
         data_config = load_config(DataConfig, {"train": [source]})
     elif columns or options.format != "auto":
-        raise ConfigError(options.source, "is a mapping, which excludes --format and --columns.", "Write them in it.")
+        raise ConfigError(
+            options.source, "is a mapping, so it can't take --format or --columns.", "Set them inside it."
+        )
     else:
         data_config = load_config(DataConfig, {}, [f"train={options.source}"])
     num_rows = convert_dataset(data_config, to_local_path(options.target))
@@ -181,7 +183,7 @@ def _list_templates(options: Namespace) -> None:
         return
     print("data.template: auto (the tokenizer's own), a YAML file, one line with {input_text}, or one of")
     print(textwrap.fill(", ".join(PRESETS), 100, initial_indent="  ", subsequent_indent="  "))
-    print("format of a dataset: auto (by the keys of each row), or one of")
+    print("dataset format: auto (detected from each row's keys), or one of")
     print(*(f"  {name:24}{form.summary}" for name, form in FORMATS.items()), sep="\n")
 
 

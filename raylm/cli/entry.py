@@ -1,9 +1,9 @@
-"""Entry point of the `raylm` command.
+"""Entry point for the `raylm` command.
 
-Exit codes: 0 success; 1 a bug (with traceback); 2 an error that the user can fix, in one line; 3 finished, but some
-rows have no completion or score, a planned run does not fit into memory, a repeated step differs, or a server has
-another model; 4 `raylm verify` or `--fail-if` cannot tell. With --json, stdout contains one JSON object, and everything
-else goes to stderr.
+Exit codes: 0 success; 1 a bug (with a traceback); 2 a one-line error the user can fix; 3 finished, but some rows have
+no completion or score, a planned run won't fit in memory, a replayed step differs, or a server is running a different
+model; 4 `raylm verify` or `--fail-if` was inconclusive. With --json, stdout is a single JSON object and everything else
+goes to stderr.
 """
 
 import argparse
@@ -56,7 +56,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         where = f"{error.filename}: " if error.filename else ""
-        print(f"error: {where}{error.strerror}. Free space, then start the command again.", file=sys.stderr)
+        print(f"error: {where}{error.strerror}. Free up disk space and rerun the command.", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print("interrupted", file=sys.stderr)
@@ -113,7 +113,7 @@ class _Parser(argparse.ArgumentParser):
     def format_help(self) -> str:
         if config_class := self.get_default("config_class"):
             names = ", ".join(find_class(config_class).model_fields)
-            self.epilog = f"settings: {names}. `raylm config explain KEY` describes each."
+            self.epilog = f"settings: {names}. Run `raylm config explain KEY` for details."
         return super().format_help()
 
     def _check_value(self, action: argparse.Action, value: str) -> None:

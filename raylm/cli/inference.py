@@ -1,4 +1,4 @@
-"""The commands generate and score."""
+"""`raylm generate` and `raylm score`."""
 
 import contextlib
 import dataclasses
@@ -16,9 +16,9 @@ def add(commands: Commands) -> None:
         commands,
         "generate",
         _generate,
-        "batch inference: generate completions for prompts or a dataset; continues after an interruption",
+        "run batch inference on prompts or a dataset (resumable)",
     )
-    generate.add_argument("model", help="hub id, folder, URI, or GGUF file")
+    generate.add_argument("model", help="Hub ID, folder, URI, or GGUF file")
     generate.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use")
     generate.add_argument(
         "prompts", nargs="*", help="prompts, and settings such as max_tokens=100", metavar="PROMPT|key=value"
@@ -28,9 +28,9 @@ def add(commands: Commands) -> None:
         commands,
         "score",
         _score,
-        "score the completions in a dataset with a reward model; continues after an interruption",
+        "score a dataset's completions with a reward model (resumable)",
     )
-    score.add_argument("model", help="run directory or exported folder of a reward model, or a hub id")
+    score.add_argument("model", help="reward model: run directory, exported folder or Hub ID")
     add_overrides(score, "raylm.config.score:ScoreConfig")
 
 
@@ -41,10 +41,10 @@ def _score(options: Namespace) -> int:
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
     else:
-        print(f"{result.completions} completions of {result.rows - failed} rows scored: {result.output}")
+        print(f"{result.completions} completions in {result.rows - failed} rows scored: {result.output}")
     if failed:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
-        print(f"{failed} rows have no score; the output has the reasons: {kinds}", file=sys.stderr)
+        print(f"{failed} rows have no score (see the output for details): {kinds}", file=sys.stderr)
     return 3 if failed else 0
 
 
@@ -62,5 +62,5 @@ def _generate(options: Namespace) -> int:
         rate = f" ({result.tokens_per_second:.0f} tokens/s)" if result.tokens_per_second else ""
         print(f"{result.prompts - failed} completions, {result.completion_tokens} tokens{rate}: {result.output}")
         if failed:
-            print(f"{failed} rows failed; the output has the reasons: {kinds}", file=sys.stderr)
+            print(f"{failed} rows failed (see the output for details): {kinds}", file=sys.stderr)
     return 3 if failed else 0

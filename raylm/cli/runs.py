@@ -1,4 +1,4 @@
-"""The commands export, runs and report, for runs that are in progress or have ended."""
+"""Commands for running or finished training runs: export, explain, replay, runs and report."""
 
 import argparse
 import dataclasses
@@ -20,16 +20,16 @@ from raylm.utils.urls import to_local_path
 def add(commands: Commands) -> None:
     """Declares export, explain, replay, runs and report."""
     export = add_command(
-        commands, "export", _export, "export the model of a checkpoint to RUN/export, to a GGUF file or to the hub"
+        commands, "export", _export, "export a checkpoint to RUN/export, a GGUF file or the Hugging Face Hub"
     )
-    export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory; with --gguf or --push also a folder")
+    export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or a model folder with --gguf or --push")
     export.add_argument(
         "--step",
         type=_parse_step,
         metavar="N|best|last",
-        help="best: lowest evaluation loss (default: export.which of the run)",
+        help="checkpoint to export; best goes by checkpoint.metric (default: the run's export.which)",
     )
-    export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="default: export.dtype of the run")
+    export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
     export.add_argument(
         "--gguf", nargs="+", metavar=("FILE", "type=TYPE"), help="write a GGUF file: auto, f32, f16, bf16, q8_0 or q4_0"
     )
@@ -37,32 +37,30 @@ def add(commands: Commands) -> None:
         "--quantize",
         nargs="+",
         metavar=("FOLDER", "type=TYPE"),
-        help="write a smaller model for vLLM: fp8, int8 or int4",
+        help="quantize the model for vLLM: fp8, int8 or int4",
     )
-    export.add_argument("--push", metavar="ORG/NAME", help="upload the model to the Hugging Face hub")
-    explain = add_command(commands, "explain", _explain, "show the rows that a run has trained on, with their losses")
-    explain.add_argument(
-        "run_dir", metavar="RUN", help="run directory (without options: the rows that it learned worst)"
-    )
-    explain.add_argument("--step", type=int, help="the rows of this step, those with the highest loss first")
-    explain.add_argument("--row", metavar="FILE:LINE", help="the steps in which this row was trained")
+    export.add_argument("--push", metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
+    explain = add_command(commands, "explain", _explain, "show the rows a run trained on, with their losses")
+    explain.add_argument("run_dir", metavar="RUN", help="run directory (shows its hardest rows by default)")
+    explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
+    explain.add_argument("--row", metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
-    replay = add_command(commands, "replay", _replay, "repeat a step of a run, and compare its metrics")
+    replay = add_command(commands, "replay", _replay, "rerun a training step and compare the metrics")
     replay.add_argument("run_dir", metavar="RUN", help="run directory")
-    replay.add_argument("--step", type=int, required=True, help="the step to repeat")
+    replay.add_argument("--step", type=int, required=True, help="step to rerun")
     add_overrides(replay)
     for command in (export, explain, replay):
         command.add_argument(
-            "--trust-remote-code", action="store_true", help="allow the Python code that the run names"
+            "--trust-remote-code", action="store_true", help="allow the run's custom Python code to execute"
         )
     runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
-    runs.add_argument("folder", nargs="?", default="runs", help="folder or URI with runs (default: runs)")
+    runs.add_argument("folder", nargs="?", default="runs", help="folder or URI to list (default: runs)")
     runs.add_argument(
-        "--sort", default="date", metavar="KEY", help="sort by a key of --json such as eval_loss, smallest first"
+        "--sort", default="date", metavar="KEY", help="--json field to sort by, such as eval_loss (ascending)"
     )
-    runs.add_argument("--of", metavar="MODEL", help="print the run that has made the model or adapter in this folder")
-    runs.add_argument("--settings", action="store_true", help="also list the settings in which the runs differ")
-    report = add_command(commands, "report", _write_report, "write report.html of a run, also while it is in progress")
+    runs.add_argument("--of", metavar="MODEL", help="find the run that produced this model or adapter folder")
+    runs.add_argument("--settings", action="store_true", help="also list the settings that differ between runs")
+    report = add_command(commands, "report", _write_report, "write a run's report.html, even while it's training")
     report.add_argument("run_dir", metavar="RUN", help="run directory or URI")
 
 
@@ -93,7 +91,7 @@ def _export(options: Namespace) -> None:
         if "=" in folder or not all(setting.startswith(("type=", "data=")) for setting in settings):
             where = f"--quantize {' '.join(options.quantize)}"
             remedy = "Write --quantize FOLDER type=int4 data=FILE."
-            raise ConfigError(where, "has no folder, or an unknown setting.", remedy)
+            raise ConfigError(where, "is missing a folder or has an unknown setting.", remedy)
         arguments = dict(setting.split("=", 1) for setting in settings)
         result["quantized"] = dataclasses.asdict(raylm.quantize(options.model, folder, **arguments))
     if options.push:
@@ -125,12 +123,12 @@ def _export(options: Namespace) -> None:
 
 def _print_kept_change(share: float | None) -> None:
     if share is not None:
-        print(f"keeps           {format_percent(share)} of the training's change")
+        print(f"keeps           {format_percent(share)} of the fine-tuning update")
 
 
 def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     if file.startswith("type="):
-        raise ConfigError("--gguf", "has no file.", f"Write --gguf FILE {file}.")
+        raise ConfigError("--gguf", "needs a file.", f"Use --gguf FILE {file}.")
     if any(not setting.startswith("type=") for setting in settings):
         raise ConfigError(f"--gguf {' '.join(settings)}", "is not a setting.", "Only type=… can follow the file.")
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
@@ -156,7 +154,7 @@ def _explain(options: Namespace) -> None:
         if row.reward is not None:
             parts.append(f"reward {row.reward:.4g}")
         if row.copies > 1:
-            parts.append(f"{row.copies} equal rows")
+            parts.append(f"{row.copies} identical rows")
         print("  ".join(parts))
         if row.text != previous_text:
             print(f"{row.text.strip()}\n")
@@ -206,7 +204,7 @@ def _list_runs(options: Namespace) -> None:
         print(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
         return
     if options.sort not in SORT_KEYS:
-        raise ConfigError("--sort", f"{options.sort} is not a key of --json.", suggest_name(options.sort, SORT_KEYS))
+        raise ConfigError("--sort", f"{options.sort} is not a --json field.", suggest_name(options.sort, SORT_KEYS))
     summaries = summarize_runs(folder, sort=options.sort)
     differences = compare_runs([parse_path(summary.run_dir) for summary in summaries])
     if options.json:

@@ -1,4 +1,4 @@
-"""The commands serve, deploy, verify and chat."""
+"""`raylm serve`, `deploy`, `verify` and `chat`."""
 
 import dataclasses
 import json
@@ -16,43 +16,39 @@ from raylm.utils.urls import to_local_path
 def add(commands: Commands) -> None:
     """Declares serve, deploy, verify and chat."""
     serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API")
-    serve.add_argument("model", help="hub id, folder, run directory, URI, GGUF file, or YAML configuration")
+    serve.add_argument("model", help="Hub ID, folder, run directory, URI, GGUF file, or YAML configuration")
     serve.add_argument("--adapter", metavar="DIR", help="LoRA adapter to serve with the model")
     serve.add_argument(
-        "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
+        "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
     )
     add_overrides(serve, "raylm.config.serving:ServeConfig")
     deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade an application")
-    deploy.add_argument("model", nargs="?", help="hub id, folder, run directory, URI, GGUF file, or YAML configuration")
+    deploy.add_argument("model", nargs="?", help="Hub ID, folder, run directory, URI, GGUF file, or YAML configuration")
     others = deploy.add_mutually_exclusive_group()
-    others.add_argument("--status", action="store_true", help="list raylm's applications, or the one of app_name=NAME")
+    others.add_argument("--status", action="store_true", help="list raylm's applications, or just app_name=NAME")
     others.add_argument("--delete", action="store_true", help="delete an application")
     others.add_argument(
-        "--dry-run", action="store_true", help="check the configuration and print the plan, without starting anything"
+        "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
     )
     add_overrides(deploy, "raylm.config.serving:ServeConfig")
     verify = add_command(
         commands,
         "verify",
         _verify,
-        "check that a server runs the model of a run (exit code 0 yes, 3 no, 4 cannot tell)",
+        "check that a server is serving the model you trained (exit code: 0 yes, 3 no, 4 cannot tell)",
     )
-    verify.add_argument("url", metavar="URL", help="http://… of a server; with #NAME for one of its models")
-    verify.add_argument(
-        "model", metavar="RUN_OR_MODEL", help="run directory, or folder of an exported model or adapter"
-    )
-    verify.add_argument("--api-key-file", help="file with the API key of the server")
+    verify.add_argument("url", metavar="URL", help="server URL; append #NAME to pick one of its models")
+    verify.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or an exported model or adapter folder")
+    verify.add_argument("--api-key-file", help="file containing the server's API key")
     chat = add_command(commands, "chat", _chat, "chat with a model or a running server")
-    chat.add_argument(
-        "target", metavar="MODEL_OR_URL", help="hub id, folder, run directory, GGUF file, or http://… of a server"
-    )
+    chat.add_argument("target", metavar="MODEL_OR_URL", help="Hub ID, folder, run directory, GGUF file, or server URL")
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
     chat.add_argument("--system", help="system prompt (default for a local model or adapter: its data.system)")
     chat.add_argument("--image", action="append", metavar="FILE", help="image for the first message (repeatable)")
-    chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum length of a response")
-    chat.add_argument("--api-key-file", help="file with the API key of the server")
+    chat.add_argument("--max-tokens", type=int, metavar="N", help="maximum tokens per response")
+    chat.add_argument("--api-key-file", help="file containing the server's API key")
     chat.add_argument(
-        "prompts", nargs="*", help="a single prompt instead of a chat, and settings", metavar="PROMPT|key=value"
+        "prompts", nargs="*", help="one prompt to answer and exit, and any settings", metavar="PROMPT|key=value"
     )
     chat.set_defaults(config_class="raylm.config.serving:ServeConfig")
 
@@ -71,7 +67,7 @@ def _serve(options: Namespace) -> None:
             print(json.dumps(result), flush=True)
         else:
             verb = "is" if len(server.models) == 1 else "are"
-            print(f"{join_names(server.models)} {verb} served at {server.url}/v1 (ctrl-c stops it). Try:")
+            print(f"{join_names(server.models)} {verb} served at {server.url}/v1 (Ctrl-C to stop). Try:")
             print(server.example, f"or chat in a browser: {server.url}", sep="\n", flush=True)
         try:
             server.wait()
@@ -98,7 +94,7 @@ def _deploy(options: Namespace) -> None:
         if app_name == "":  # such as a variable of a script that is not set
             raise ConfigError("app_name", "is empty.", "Name the application.")
         if others := [item for item in arguments if not item.startswith(("app_name=", "cluster_address="))]:
-            remedy = "Only app_name=… and cluster_address=… can."
+            remedy = "Only app_name=… and cluster_address=… are allowed."
             raise ConfigError(others[0], "cannot be combined with this option.", remedy)
         if options.delete:
             deleted = delete_deployment(address, app_name)
@@ -108,7 +104,7 @@ def _deploy(options: Namespace) -> None:
             _print_result({"applications": applications}, options)
         return
     if not arguments or "=" in arguments[0].partition("://")[0]:
-        raise ConfigError("raylm deploy", "has no model.", "Add a model, or --status or --delete.")
+        raise ConfigError("raylm deploy", "needs a model.", "Pass one, or use --status or --delete.")
     if options.dry_run:
         _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summarize(), options)
     else:
@@ -130,7 +126,7 @@ def _verify(options: Namespace) -> int:
     from raylm.serving.middleware.api_keys import read_api_key
 
     result = raylm.verify(options.url, options.model, read_api_key(options.api_key_file))
-    text = f"Is {result.model} the trained model of {options.model}? {result.verdict}: {result.text}."
+    text = f"Is {result.model} the trained model from {options.model}? {result.verdict}: {result.text}."
     print(json.dumps(dataclasses.asdict(result)) if options.json else text)
     return {"yes": 0, "no": 3, "cannot tell": 4}[result.verdict]
 
@@ -142,7 +138,7 @@ def _chat(options: Namespace) -> None:
     settings = [item for item in options.prompts if is_setting(item, "raylm.config.serving:ServeConfig")]
     prompt, *others = [item for item in options.prompts if item not in settings] or [None]
     if others:
-        raise ConfigError(others[0], "is not a setting (key=value).", "Write the prompt in quotes.")
+        raise ConfigError(others[0], "is not a setting (key=value).", "Put the prompt in quotes.")
     chat_options = {
         "api_key": read_api_key(options.api_key_file),
         "system": options.system,
@@ -152,7 +148,7 @@ def _chat(options: Namespace) -> None:
     }
     if options.target.startswith(("http://", "https://")):
         if settings:
-            raise ConfigError(settings[0], "is a setting of a server, but this server is already running.")
+            raise ConfigError(settings[0], "is a server setting, but this server is already running.")
         chat_in_terminal(options.target, model=options.adapter, **chat_options)
         return
     from raylm.engines.llama_cpp import needs_llama_cpp, serve_gguf

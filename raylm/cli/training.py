@@ -1,4 +1,4 @@
-"""The commands train, plan, sweep and config show."""
+"""`raylm train`, `plan`, `sweep` and `config`."""
 
 import contextlib
 import dataclasses
@@ -30,17 +30,18 @@ def add(commands: Commands) -> None:
     )
     train.add_argument("config", help="YAML configuration")
     add_overrides(train)
-    plan = add_command(
-        commands, "plan", _plan, "check a run, and estimate its steps, time and memory, without starting it"
-    )
+    plan = add_command(commands, "plan", _plan, "check a run and estimate its steps, time and memory before training")
     plan.add_argument("config", help="YAML configuration")
     plan.add_argument(
-        "--tokens-per-second", type=float, metavar="X", help="measured throughput of all ranks, to estimate the time"
+        "--tokens-per-second",
+        type=float,
+        metavar="X",
+        help="measured throughput across all ranks, for the time estimate",
     )
-    plan.add_argument("--memory-gib", type=float, metavar="X", help="memory per rank (default: that of this machine)")
+    plan.add_argument("--memory-gib", type=float, metavar="X", help="GiB of memory per rank (default: this machine's)")
     add_overrides(plan)
     sweep = add_command(commands, "sweep", _sweep, "search for the best hyperparameters with Ray Tune")
-    sweep.add_argument("config", nargs="?", help="YAML configuration of the sweep")
+    sweep.add_argument("config", nargs="?", help="the sweep's YAML configuration")
     sweep.add_argument("--resume", metavar="DIR", help="resume the sweep in this folder")
     sweep.add_argument("--retry-failed", action="store_true", help="with --resume: also retry failed trials")
     sweep.add_argument(
@@ -57,8 +58,8 @@ def add_config(commands: Commands) -> None:
     add_overrides(show)
     explain_setting = add_command(config, "explain", _explain, "describe a setting")
     explain_setting.add_argument("key", help="setting or section, such as optimizer.learning_rate")
-    schema = add_command(config, "schema", _print_schema, "print the first line that makes an editor check a YAML file")
-    schema.add_argument("kind", choices=list_schemas(), help="kind of the YAML file")
+    schema = add_command(config, "schema", _print_schema, "print the header that lets your editor validate a YAML file")
+    schema.add_argument("kind", choices=list_schemas(), help="kind of YAML file")
 
 
 @contextlib.contextmanager
@@ -124,7 +125,7 @@ def _sweep(options: Namespace) -> int:
         overrides.insert(0, source)
         source = None
     if options.dry_run and options.resume:
-        raise ConfigError("--dry-run", "excludes --resume.", "Remove one of them.")
+        raise ConfigError("--dry-run", "can't be combined with --resume.", "Remove one of them.")
     if options.dry_run:
         _print_outline(source, overrides, as_json=options.json)
         return 0
@@ -132,7 +133,7 @@ def _sweep(options: Namespace) -> int:
         result = raylm.sweep(source, overrides, resume=options.resume, retry_failed=options.retry_failed)
     all_failed = result.best is None and "failed" in result.states
     if all_failed:
-        print(f"error: all trials have failed. {result.results} has the reasons.", file=sys.stderr)
+        print(f"error: all trials failed. See {result.results} for details.", file=sys.stderr)
     if options.json:
         print(json.dumps(hide_secrets(dataclasses.asdict(result))))
         return 2 if all_failed else 0
@@ -144,7 +145,7 @@ def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -
     from raylm.config.sweep import SweepConfig, qualify_overrides
 
     if source is None:
-        raise ConfigError("sweep --dry-run", "has no configuration.", "Add a YAML file.")
+        raise ConfigError("sweep --dry-run", "needs a configuration.", "Pass a YAML file.")
     config = load_config(SweepConfig, source, qualify_overrides(overrides))
     from raylm.tuning.run import outline_sweep
     from raylm.tuning.space import format_settings

@@ -1,4 +1,4 @@
-"""The command ui."""
+"""`raylm ui`, which starts the web UI."""
 
 import json
 import os
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 def add(commands: Commands) -> None:
     """Declares ui."""
-    ui = add_command(commands, "ui", _serve_ui, "serve a web page and an API to train, compare runs and chat")
-    ui.add_argument("folder", nargs="?", help="folder with the runs (default: runs), or YAML configuration")
-    ui.add_argument("--read-only", action="store_true", help="refuse uploads, and start no runs or servers")
+    ui = add_command(commands, "ui", _serve_ui, "start the web UI and its API to train, compare runs and chat")
+    ui.add_argument("folder", nargs="?", help="runs folder (default: runs), or YAML configuration")
+    ui.add_argument("--read-only", action="store_true", help="don't allow uploads or starting runs and servers")
     add_overrides(ui, "raylm.config.ui:UiConfig")
 
 
@@ -49,11 +49,11 @@ def _serve_ui(options: Namespace) -> None:
                 print(_describe_page(page, None if shows_token else token_file), flush=True)
             page.wait()
         except KeyboardInterrupt:
-            print("stopping; runs continue", file=sys.stderr)
+            print("stopping the web UI; training runs continue", file=sys.stderr)
 
 
 def _describe_page(page: "UiEndpoint", token_file: str | None) -> str:
     """Returns how to open the page. token_file: named in place of the token, unless it is None."""
     if token_file is None:
-        return f"{page.folder} is shown at this address (ctrl-c stops the page):\n{page.login_url}"
-    return f"{page.folder} is shown at {page.url}/\nThe token is in {token_file}, because this output may be a log."
+        return f"Web UI for {page.folder} (Ctrl-C to stop):\n{page.login_url}"
+    return f"Web UI for {page.folder}: {page.url}/\nThe token is in {token_file}, to keep it out of logs."

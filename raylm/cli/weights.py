@@ -1,4 +1,4 @@
-"""The commands vocab extend, optim list and adapter merge."""
+"""`raylm vocab extend`, `raylm optim list` and `raylm adapter merge`."""
 
 import dataclasses
 import json
@@ -13,11 +13,13 @@ def add_vocabulary(commands: Commands) -> None:
     """Declares vocab extend."""
     vocabulary = add_group(commands, "vocab", "extend vocabularies")
     extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model")
-    extend.add_argument("model", help="hub id, folder, or GGUF file")
+    extend.add_argument("model", help="Hub ID, folder, or GGUF file")
     extend.add_argument("--output", required=True, help="folder for the extended model")
     extend.add_argument("--corpus", nargs="+", metavar="FILE", help="datasets to learn tokens from, in any format")
     extend.add_argument("--size", type=int, metavar="N", help="number of tokens to learn")
-    extend.add_argument("--min-frequency", type=int, metavar="N", help="tokens that a learned token must save")
+    extend.add_argument(
+        "--min-frequency", type=int, metavar="N", help="learn a token only if it saves at least N tokens"
+    )
     extend.add_argument("--tokens", metavar="FILE", help="text file; each line becomes one token")
     extend.add_argument("--special", nargs="+", metavar="TOKEN", help="control tokens, such as '<|act|>'")
 
@@ -35,7 +37,7 @@ def add_adapters(commands: Commands) -> None:
     merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
     merge.add_argument("--output", required=True, help="folder for the merged model")
     merge.add_argument("--base", help="base model (default: from the adapter's configuration)")
-    merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type, as export.dtype")
+    merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type; see export.dtype")
 
 
 def _extend(options: Namespace) -> None:
@@ -69,5 +71,5 @@ def _merge(options: Namespace) -> None:
     print(f"model           {result.output} ({result.dtype})")
     print(f"base            {result.base}")
     if result.kept_ratio is not None:
-        print(f"keeps           {format_percent(result.kept_ratio)} of the training's change")
+        print(f"keeps           {format_percent(result.kept_ratio)} of the fine-tuning update")
     print(f"largest logit difference from the unmerged model: {result.logit_difference:.3g}")

@@ -1,1 +1,1 @@
-"""Typed, validated configuration: a file for each command or section. No file imports a heavy library."""
+"""Typed, validated configuration, with one module per command or section. None of them imports a heavy library."""

@@ -1,4 +1,4 @@
-"""Base class of all configuration sections. The type of a field decides what a YAML value is."""
+"""The base class for configuration sections. A field's type determines how its YAML value is parsed."""
 
 import os
 import re
@@ -26,11 +26,11 @@ from raylm.utils.urls import check_not_mangled, hide_secrets, to_local_path
 ValueT = TypeVar("ValueT")
 """The input of a validator that runs before pydantic's own, and that returns most values unchanged."""
 STORED = "stored"
-"""The validation context of settings that are read from a run."""
+"""Validation context for settings read back from a run."""
 
 
 class PlainScalar(str):
-    """A number or boolean that is not quoted in YAML, as it was written."""
+    """An unquoted YAML number or boolean that keeps its original text."""
 
     @property
     def value(self) -> bool | int | float:
@@ -78,13 +78,13 @@ LocalPath = Annotated[Location, _validate_with(to_local_path)]
 
 
 def is_code_object(value: object) -> bool:
-    """Returns whether a value is a function, a class, a callable object or a callback, and not its name."""
+    """Returns whether a value is an actual function, class, callable or callback rather than a name."""
     return callable(value) or hasattr(value, "after_step")
 
 
 def name_objects(value: Any) -> Any:
-    """Returns a value with an ObjectName in place of each object with code. Raises ValueError if one cannot be sent to
-    other processes."""
+    """Replaces each code object in a value with an ObjectName. Raises ValueError if one can't be sent to other
+    processes."""
     try:
         return map_values(value, lambda item: name_object(item) if is_code_object(item) else item)
     except ConfigError as error:
@@ -106,7 +106,7 @@ CodeLocation = Annotated[LocalPath, ACCEPT_OBJECT]
 
 
 def map_values(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Returns a copy of a section, mapping or list in which `change` has replaced each single value, at any depth."""
+    """Returns a copy of a section, mapping or list with `change` applied to every leaf value."""
     if type(value) in (list, tuple):
         return type(value)(map_values(item, change) for item in value)
     if type(value) is dict:
@@ -118,35 +118,35 @@ def map_values(value: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def map_texts(value: Any, change: Callable[[str], str]) -> Any:
-    """Returns the result of `map_values` for a change of the strings."""
+    """Like `map_values`, but only changes strings."""
     return map_values(value, lambda item: change(item) if isinstance(item, str) else item)
 
 
 def list_object_names(value: object) -> list[str]:
-    """Returns the names of the objects in a section, mapping or list: ObjectNames, and texts that come from files."""
+    """Returns the object names in a section, mapping or list, both ObjectNames and plain strings read from files."""
     values: list[object] = []
     map_values(value, values.append)
     return [item for item in values if isinstance(item, str) and is_object_name(item)]
 
 
 def detach_objects(value: ValueT) -> ValueT:
-    """Returns settings with only the names of their objects, for a library that writes its arguments to disk."""
+    """Returns settings with objects reduced to their names, for libraries that write their arguments to disk."""
     return map_texts(value, str)
 
 
 def attach_objects(value: ValueT, source: object) -> ValueT:
-    """Returns settings in which the names of objects carry the objects that `source` has under the same names."""
+    """Returns settings with each object name reattached to the matching object in `source`."""
     objects = {str(name): name for name in list_object_names(source) if isinstance(name, ObjectName)}
     return map_texts(value, lambda text: objects.get(text, text))
 
 
 def convert_path(value: ValueT) -> ValueT | str:
-    """Returns a `pathlib.Path` or another os.PathLike as text, which every setting accepts in its place."""
+    """Converts an os.PathLike to a string, so that every setting accepts paths."""
     return os.fsdecode(value) if isinstance(value, os.PathLike) else value
 
 
 class BaseConfig(BaseModel):
-    """Unknown keys are errors, values are frozen, and the docstring of a field is its help text."""
+    """A frozen configuration section that rejects unknown keys. Each field's docstring is its help text."""
 
     model_config = ConfigDict(
         extra="forbid",
@@ -191,14 +191,13 @@ _ACCEPTING: dict[type, set[type]] = {
 
 
 def accepts(types: set[type], value: JsonValue) -> bool:
-    """Returns whether a field with these types can have this number, boolean, list or mapping. Booleans are not
-    numbers."""
+    """Returns whether a field of these types accepts this number, boolean, list or mapping. Booleans aren't numbers."""
     return Any in types or not types.isdisjoint(_ACCEPTING.get(type(value), types))
 
 
 def read_scalars(value: Any, types: set[type]) -> Any:
-    """Returns a value with numbers and booleans if a field with these types accepts them, else with their text.
-    Paths become text too."""
+    """Resolves scalars to numbers and booleans where the field's types allow it, and otherwise to their original text.
+    Paths become strings too."""
     if isinstance(value, list | tuple):
         return [read_scalars(item, types) for item in value]
     if isinstance(value, dict) and BaseConfig not in types:
@@ -235,7 +234,7 @@ def flatten(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def flatten_settings(config: BaseConfig, *, changed: bool = False) -> dict[str, Any]:
     """Returns settings as dotted key -> JSON value. Lists, mappings and sections that are not set are single values.
 
-    changed: only those that have no default or differ from it, also within the sections of a list.
+    changed: only include required and non-default settings, even inside lists of sections.
     """
     dumped = config.model_dump(mode="json")
     settings: dict[str, Any] = {}

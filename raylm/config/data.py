@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from raylm.config.base import BaseConfig, Location, ValueT, convert_path
 
 LAZY_TYPES = ("ray.data.Dataset", "datasets.IterableDataset")
-"""Classes of objects whose rows are computed when they are read."""
+"""Dataset classes that compute their rows lazily."""
 _OBJECT_TYPES = (
     *LAZY_TYPES,
     "datasets.Dataset",
@@ -33,24 +33,24 @@ def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
 
 
 def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
-    """Accepts a path, or the function of a reward, in place of a section."""
+    """Accepts a path or a reward function as shorthand for a section."""
     return {"path": value} if isinstance(value, str) or callable(value) else value
 
 
 class SourceConfig(BaseConfig):
-    """One dataset: a file, a folder, a glob pattern, a URL, or a dataset on the Hugging Face hub."""
+    """One dataset: a file, a folder, a glob pattern, a URL, or a dataset on the Hugging Face Hub."""
 
     path: Location = Field(min_length=1)
     """File, folder, pattern with `*`, URL (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
-    """Format of the rows (`raylm data templates` lists them). `auto` detects it from the keys of each row, and stops if
-    this format would leave a column with content unused."""
+    """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys, and fails rather than
+    ignore a column with content."""
     columns: dict[str, str | tuple[str, ...]] = {}
-    """Maps keys of the format to keys in the data, such as {question: problem, answer: solution}. The columns in a list
-    are joined, and can be missing in a row: {question: [context, problem]}."""
+    """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
+    to join them, skipping any that a row lacks: {question: [context, problem]}."""
     weight: float = Field(default=1.0, gt=0, le=1000)
-    """How often an epoch uses each row: with 2, twice; with 0.5, half of the rows are used, and the other half in the
-    next epoch. Only for `data.train`."""
+    """How many times each row is used per epoch. 2 uses every row twice; 0.5 uses half the rows in one epoch and the
+    rest in the next. Only for `data.train`."""
     config: str | None = Field(default=None, min_length=1)
     """Config (subset) of a Hub dataset or folder, as declared in its README.md."""
     split: str | None = Field(default=None, min_length=1)
@@ -69,8 +69,8 @@ class EvalSourceConfig(SourceConfig):
     """A dataset to evaluate on."""
 
     name: Annotated[str, Field(pattern=r"^[\w.-]+$")] | None = None
-    """Name in the metric `eval/NAME/loss`, which is reported if there are several evaluation datasets. Default: the
-    name of the file or folder."""
+    """NAME in the `eval/NAME/loss` metric, which is reported when there are several validation sets. Default: the file
+    or folder name."""
 
     @property
     def metric_name(self) -> str:
@@ -82,8 +82,8 @@ class EvalSourceConfig(SourceConfig):
 
 
 def find_object_type(value: object) -> str | None:
-    """Returns the name of the class, such as `pandas.DataFrame`, if a value is a dataset of another library. Imports
-    nothing: a library that is not imported has made no objects."""
+    """Returns the class name, such as `pandas.DataFrame`, if a value is another library's dataset. Never imports that
+    library, since its objects can only exist once it's loaded."""
     for name in _OBJECT_TYPES:
         module, _, class_name = name.rpartition(".")
         if isinstance(value, getattr(sys.modules.get(module), class_name, ())):
@@ -92,7 +92,7 @@ def find_object_type(value: object) -> str | None:
 
 
 def is_data_object(value: object) -> bool:
-    """Returns whether a value has the rows of a dataset itself, and not their path (data/sources/objects.py).
+    """Returns whether a value is a dataset object rather than a path (data/sources/objects.py).
 
     The first item of a list decides whether it is a list of rows or of datasets.
     """
@@ -152,70 +152,68 @@ class DataConfig(BaseConfig):
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
-    """Datasets for the evaluation loss. If there are several, the loss of each is reported too."""
+    """Validation sets. If there are several, each one's loss is also reported separately."""
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
     every run holds out the same rows, and the fraction is approximate. Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
-    """Fraction of the training rows of each dataset that is trained on. Unlike `data.sample`, it does not change the
-    evaluation rows. The rows of a smaller fraction are among those of a larger one. Reports count the rows and tokens
-    before it applies."""
+    """Fraction of each dataset's training rows to use. Unlike `data.sample`, it leaves the validation set unchanged.
+    Smaller fractions are subsets of larger ones. Reports count rows and tokens before it's applied."""
     split_seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed that picks the rows of `data.sample`, of `data.train_ratio` and of each window. It's separate from
-    `run.seed`, so runs with different seeds see the same rows."""
+    """Seed that picks the rows for `data.sample`, `data.train_ratio` and each window. It's separate from `run.seed`, so
+    runs with different seeds see the same rows."""
     template: str = "auto"
     """Chat template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
     or one line with {input_text}."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
-    They become defaults of the exported template, so servers use them too."""
+    """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row. They
+    become the exported template's defaults, so servers use them too."""
     system: str | None = None
-    """System prompt for conversations that have none, in training and evaluation. It becomes the default of the
-    exported chat template, so the export contains this text. A request's own system prompt takes precedence."""
+    """System prompt for training and validation conversations that don't have one. It's written into the exported chat
+    template as the default. A request's own system prompt takes precedence."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
-    """Date that a chat template writes if it shows the current date, such as 2026-12-24. Default: the day of the first
-    start, which resumed runs and the trials of a sweep keep."""
+    """Date for chat templates that include today's date, such as 2026-12-24. Default: the day the run first started.
+    Resumed runs and sweep trials keep that date."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
-    """Tokens that carry loss: those of every assistant turn, of the last one, or all. Plain text always carries loss on
+    """Which tokens to train on: every assistant turn, only the last one, or all tokens. Plain text always trains on
     every token."""
     max_seq_len: int = Field(default=1024, ge=8)
-    """Length of a packed sequence in tokens, and maximum length of each sequence in it."""
+    """Maximum sequence length in tokens. Also the length of a packed sequence."""
     truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
-    """What happens to a sequence longer than `max_seq_len`. `split`: plain text is split into several sequences, and
-    other rows are skipped and counted. `drop`: plain text is skipped too. `keep_start`: it ends after the last
-    assistant token that fits. `keep_end`: the system prompt and the last turns that fit are kept."""
+    """How to handle examples longer than `max_seq_len`. `split`: split plain text into several sequences, and skip and
+    count other rows. `drop`: skip plain text too. `keep_start`: cut after the last assistant token that fits.
+    `keep_end`: keep the system prompt and the last turns that fit."""
     packing: bool | Literal["auto"] = "auto"
-    """Pack several sequences into one, without padding. Attention never crosses from one sequence to another. `auto`:
-    on, unless `training.global_batch_size=auto` needs steps smaller than one packed sequence."""
+    """Pack several examples into one sequence to avoid padding. Attention never crosses between examples. `auto`: on,
+    unless `training.global_batch_size=auto` needs steps smaller than one packed sequence."""
     shuffle: bool = True
-    """Shuffle the rows in each epoch, with `run.seed`. If false, rows keep the order of the files."""
+    """Shuffle the rows each epoch, using `run.seed`. If false, rows stay in file order."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
     allow_special_tokens: bool = False
-    """Turn the names of control tokens in messages into control tokens. If false, they stay text."""
+    """Tokenize special tokens written in messages as control tokens. If false, they're treated as plain text."""
     allow_image_paths: bool = True
-    """Read the files and URLs that rows name as images. If false, such a row is malformed, and images must be `data:`
-    URLs. Set it to false for rows from people who may not read the files of the machine."""
+    """Load images from the paths and URLs in rows. If false, only `data:` URLs are allowed, and rows with other images
+    are malformed. Turn it off for data from people who shouldn't be able to read this machine's files."""
     max_rows: int | None = Field(default=None, ge=1)
-    """Maximum number of rows to read from each dataset: the first ones in the order of its files."""
+    """Read only the first N rows of each dataset, in file order."""
     sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `data.split_seed`."""
     on_bad_row: Literal["error", "quarantine"] = "error"
-    """`error`: a malformed row stops the run. `quarantine`: it is counted and written to rejected.jsonl in the run
-    directory."""
+    """How to handle a malformed row. `error`: stop the run. `quarantine`: count it and write it to rejected.jsonl in
+    the run directory."""
     max_bad_ratio: float = Field(default=0.2, ge=0, le=1)
-    """Maximum fraction of unusable rows (malformed, too long, or without trainable tokens) in each dataset. The run
-    stops above it."""
+    """Stop the run if more than this fraction of any dataset is unusable (malformed, too long, or nothing to train
+    on)."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
-    """Bytes of text that are shuffled and packed together (128 MiB are about 30 million tokens). Larger data are read
-    in several windows, each a sample of every dataset. A run's memory depends on this size, not on the size of
-    the data."""
+    """Bytes of text to shuffle and pack at a time (128 MiB is about 30 million tokens). Larger data is streamed in
+    windows that each sample every dataset, so memory use depends on this value rather than on dataset size."""
     piece_bytes: int = Field(default=2 * 2**20, ge=256)
-    """Bytes of text that one task tokenizes, and that one file of the cache covers. Small windows get smaller
-    pieces, so that they can still sample many parts of a file."""
+    """Bytes of text per tokenization task and per cache file. Small windows use smaller pieces so that they can still
+    sample many parts of a file."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Keep tokenized rows for later epochs and runs: in ~/.cache/raylm/data on the node of the driver (true), in the
-    given folder or URI, or not at all (false)."""
+    """Cache tokenized rows for later epochs and runs. true uses ~/.cache/raylm/data on the driver node, a folder or URI
+    sets the location, and false disables the cache."""
 
     @property
     def max_piece_bytes(self) -> int:
@@ -224,7 +222,7 @@ class DataConfig(BaseConfig):
 
     @property
     def template_options(self) -> dict[str, bool | int | float | str]:
-        """`chat_template_kwargs`, and `date` for the function `strftime_now` of chat templates."""
+        """`chat_template_kwargs`, plus `date` for the template's `strftime_now` function."""
         return {"strftime_now": self.date.isoformat(), **self.chat_template_kwargs}
 
     @property
@@ -240,12 +238,12 @@ class DataConfig(BaseConfig):
     @model_validator(mode="after")
     def check_eval_source(self) -> Self:
         if self.eval and self.eval_ratio:
-            raise ValueError("eval_ratio excludes eval. Remove one of them")
+            raise ValueError("eval_ratio can't be combined with eval. Remove one of them")
         return self
 
     @model_validator(mode="after")
     def check_eval_names(self) -> Self:
         for name in self.eval_names:
             if self.eval_names.count(name) > 1:
-                raise ValueError(f"eval has two datasets with the name {name}. Set `name` of one of them")
+                raise ValueError(f"eval has two datasets named {name}. Set `name` on one of them")
         return self

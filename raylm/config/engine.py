@@ -1,4 +1,4 @@
-"""Checks of `engine`, the mapping that passes arguments to vLLM under vLLM's own names."""
+"""Validates `engine`, the mapping of arguments passed through to vLLM."""
 
 import math
 import os
@@ -25,11 +25,11 @@ _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|ap
 
 
 def check_no_secrets(arguments: Mapping[str, Any], where: str) -> None:
-    """Raises ConfigError if the name of an argument looks like that of a secret. Configurations are written to run
-    directories, reports, trackers and the store of the cluster."""
+    """Raises ConfigError if an argument's name suggests a secret, because configurations end up in run directories,
+    reports, trackers and the cluster's store."""
     for path in _iter_key_paths(arguments, where):
         if _SECRET.match(path.rpartition(".")[2]):
-            remedy = "Set it in the environment of all nodes instead, such as HF_TOKEN."
+            remedy = "Set an environment variable such as HF_TOKEN on every node instead."
             raise ConfigError(path, "looks like a secret, which raylm would write to files.", remedy)
 
 
@@ -47,7 +47,7 @@ def _iter_key_paths(value: JsonValue | Mapping[str, Any] | tuple[JsonValue, ...]
 def check_engine_keys(engine: Mapping[str, Any], reserved: Mapping[str, str]) -> None:
     """Raises ConfigError for a key with dashes, one that has its own setting in raylm, a URI for a path, or a secret.
 
-    reserved: vLLM's name -> the setting of raylm.
+    reserved: vLLM's name -> raylm's setting.
     """
     for key in engine:
         if "-" in key:
@@ -65,7 +65,7 @@ _PATH_KEY = re.compile(r"chat_template|tokenizer|generation_config|(?!root_path)
 
 
 def make_engine_paths_absolute(engine: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments for an engine with another working directory. Hub ids and Jinja text do not change."""
+    """Makes paths absolute, for engines in a different working directory. Hub IDs and Jinja text are left alone."""
     names = {key: value for key, value in engine.items() if _PATH_KEY.fullmatch(key) and isinstance(value, str)}
     paths = {key: os.path.expanduser(name) for key, name in names.items()}
     absolute = {**engine, **{key: os.path.abspath(path) for key, path in paths.items() if os.path.exists(path)}}
@@ -86,7 +86,7 @@ _PARALLEL_SIZES = (
 
 
 def count_engine_gpus(engine: Mapping[str, Any]) -> int:
-    """Returns the number of GPUs of one engine: one for each of its ranks."""
+    """Returns the number of GPUs an engine needs, one per rank."""
     return math.prod(int(engine.get(size, 1)) for size in _PARALLEL_SIZES)
 
 

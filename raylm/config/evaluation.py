@@ -1,4 +1,4 @@
-"""Configuration of `raylm evaluate`, and declarations of its tasks."""
+"""Configuration for `raylm evaluate`, its tasks, and `raylm judge`."""
 
 from typing import Annotated, Any, Literal, Self
 
@@ -10,50 +10,47 @@ from raylm.config.placement import ActorPlacementConfig
 from raylm.config.rollout import RewardSources
 
 HARNESS = "lm_eval:"
-"""Prefix of the names of tasks from lm-evaluation-harness."""
+"""Name prefix for lm-evaluation-harness tasks."""
 MetricName = Literal["accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_completion", "reward"]
 
 
 class TaskConfig(BaseConfig):
-    """Declaration of a task: where its rows are, and how each becomes a question.
+    """An evaluation task: where to find its rows and how to turn each one into a question.
 
     `prompt` and `completion` are Jinja templates, `choices` and `answer` are Jinja expressions. Their variables are the
     keys of the row.
     """
 
     data: Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)]
-    """File, URL or hub dataset with the rows. `lm_eval:NAME`: a task of lm-evaluation-harness, with its prompts,
-    choices and answers."""
+    """File, URL or Hub dataset. `lm_eval:NAME` uses an lm-evaluation-harness task's prompts, choices and answers."""
     prompt: str = ""
-    """Text of the question. It can contain {{ choice }} if the choices are in the middle of the text."""
+    """The question. Include {{ choice }} if the choices go in the middle of the text."""
     choices: str | None = None
     """Expression for the list of possible answers, such as `options` or `['no', 'yes']`. If there is only one, the
     answer counts as correct if each of its tokens is the most likely one. Without choices, the model generates a
     completion.
     """
     completion: str = " {{ choice }}"
-    """Text that follows the prompt, and whose log-likelihood is compared."""
+    """Text after the prompt, whose log-likelihood is compared across choices."""
     answer: str = "0"
-    """Expression for the position of the correct choice, from 0. Without choices: for the text of the correct answer.
-    """
+    """Expression for the zero-based index of the correct choice, or for the answer text if there are no choices."""
     per_character: bool = False
-    """Choose the answer with the highest log-likelihood per character instead of the highest one. Long answers then
-    have no disadvantage."""
+    """Rank choices by log-likelihood per character, so that long answers aren't penalized."""
     chat: bool = False
     """Ask in the model's chat format: the prompt is a user message, and the choice is the assistant turn after it."""
     pattern: str = r"(?s)\S.*\S|\S"
-    """Regular expression for the answer in the completion. The last match counts. Default: all of it."""
+    """Regular expression that extracts the answer; the last match wins. Default: the whole completion."""
     max_tokens: int = Field(default=256, ge=1)
-    """Maximum length of a completion in tokens."""
+    """Maximum tokens per completion."""
     stop: tuple[str, ...] = ()
     """Strings that end a completion."""
     rewards: RewardSources = ()
-    """Reward functions or reward models that score the completion, in place of `answer`."""
+    """Reward functions or reward models that score the completion, instead of `answer`."""
     code: str = ""
-    """Template of a Python program, in which {{ text }} is the generated code. The answer is correct if the
-    last line of the program runs without an error; a program that exits is wrong. Needs `allow_code=true`."""
+    """Python program template, where {{ text }} is the generated code. The answer is correct if the program's last line
+    runs without an error, so exiting early fails. Requires `allow_code=true`."""
     num_fewshot: int | None = Field(default=None, ge=0)
-    """Number of few-shot examples in the prompt, for a task of lm-evaluation-harness. Default: that of the task."""
+    """Number of few-shot examples for an lm-evaluation-harness task. Default: the task's own."""
 
     @model_validator(mode="after")
     def check_prompt(self) -> Self:
@@ -63,7 +60,7 @@ class TaskConfig(BaseConfig):
 
 
 class TaskFile(BaseConfig):
-    """A YAML file with tasks. `suites` maps the name of a group to its tasks."""
+    """A YAML file of tasks. `suites` maps group names to their tasks."""
 
     tasks: dict[str, TaskConfig]
     suites: dict[str, tuple[str, ...]] = {}
@@ -78,127 +75,127 @@ class TaskFile(BaseConfig):
 
 
 class PeriodicEvaluationConfig(BaseConfig):
-    """Tasks whose accuracy is measured during training, when the loss on `data.eval` is. The metric is
-    `eval/TASK/accuracy`. Only tasks with choices are possible."""
+    """Multiple-choice tasks to run during training, whenever the loss on `data.eval` is measured. Results are logged as
+    `eval/TASK/accuracy`."""
 
     tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = Field(min_length=1)
-    """Names of tasks, and YAML files with your own ones (docs/evaluation.md)."""
+    """Task names, or YAML files that define your own tasks (docs/evaluation.md)."""
     task_data: LocalPath | None = None
-    """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
+    """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     limit: int | None = Field(default=100, ge=1)
     """Maximum number of questions per task."""
 
 
 class EvaluateConfig(ActorPlacementConfig):
-    """Configuration of `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
+    """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
 
     Example:
         config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), limit=200)
     """
 
     model: Location = Field(min_length=1)
-    """Model: run directory, hub id, folder or GGUF file. Or the URL of a server with OpenAI's API, such as
-    `https://api.openai.com/v1#gpt-4.1-mini`; the part after # is the name of the model."""
+    """Run directory, Hub ID, folder, GGUF file, or an OpenAI-compatible server's URL with the model name after #, such
+    as `https://api.openai.com/v1#gpt-4.1-mini`."""
     against: Annotated[Location, Field(min_length=1)] | None = None
-    """Second model, such as the base model. Both answer the same questions, and the report has the
+    """Model to compare with, such as the base model. Both get the same questions, and the report shows the
     differences."""
     tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = ()
-    """Names of tasks (docs/evaluation.md lists them), YAML files with your own ones, and tasks of lm-evaluation-harness
+    """Built-in tasks (listed in docs/evaluation.md), YAML files that define your own, or lm-evaluation-harness tasks
     such as `lm_eval:mmlu`."""
     suite: Literal["lmflow"] | None = None
     """Adds a group of tasks. `lmflow`: the commonsense and math tasks of the LMFlow Benchmark; set `data` for its chat
     and instruction parts."""
     task_data: LocalPath | None = None
-    """Folder with the files of tasks. Default: they are read from the Hugging Face hub."""
+    """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     data: EvalSources = ()
-    """Datasets in any format that `data.train` accepts, for the loss on their assistant turns. Default without tasks:
-    the run's `data.eval` or held-out rows, with its data settings, if the model is a run directory."""
+    """Datasets for measuring the loss on assistant turns, in any format that `data.train` accepts. For a run directory
+    with no tasks, defaults to the run's `data.eval` or held-out rows, with its data settings."""
     sample_completions: int = Field(default=10, ge=0)
-    """Number of rows of each dataset for which the model also generates a short completion, for the report."""
+    """Number of short sample completions to generate per dataset for the report."""
     rewards: RewardSources = ()
-    """Reward functions, as `file.py:name`, or reward models. The model then generates completions for the rows of
-    `data`, and the metric is their mean reward instead of the loss. In Python, also the functions themselves."""
+    """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
+    scored by mean reward instead of loss. In Python, you can pass the functions directly."""
     max_tokens: int = Field(default=256, ge=1)
-    """With `rewards`: maximum length of a completion in tokens."""
+    """With `rewards`: maximum tokens per completion."""
     system: str | None = None
-    """System prompt for conversations and chat tasks that have none. Both models get it. Default: the `data.system`
-    exported with `model`. That of a server is known only for losses and tasks with choices."""
+    """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
+    `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
-    """Metrics to report. `nll`: loss in nats per token. `nll_per_byte`: also comparable if the models have different
-    tokenizers. Default: accuracy for tasks, nll and perplexity for datasets."""
+    """Metrics to report. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
+    accuracy for tasks, nll and perplexity for datasets."""
     find_near_duplicates: bool = True
-    """If a model is a run, read its training data again to report near duplicates, and to leave the rows that it was
-    trained on out of a comparison."""
+    """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
+    comparisons."""
     limit: int | None = Field(default=None, ge=1)
-    """Maximum number of rows per task or dataset. They are spread evenly over the file."""
+    """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
-    """Folder for the results. It has a folder for each model with a JSON Lines file for each task."""
+    """Results folder, with one subfolder per model and one JSON Lines file per task."""
     overwrite: bool = False
-    """Replace results of another version of the model, the data or the task. Results that are still valid are kept."""
+    """Replace results from a different version of the model, data or task. Results that are still valid are kept."""
     resume: bool = False
-    """Keep the results that a server gave to an interrupted evaluation. Set it only if the URL still serves the
-    same model. Other models always resume."""
+    """Resume an interrupted evaluation of a server. Set it only if the URL still serves the same model. Other models
+    always resume."""
     template: str = "auto"
-    """Chat template, as `data.template`."""
+    """Chat template; see `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the chat template, such as {enable_thinking: false}. A server gets them with each request."""
+    """Chat template variables, such as {enable_thinking: false}. A server gets them with each request."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
-    """Tokens of a conversation that count toward its loss, as `data.loss_on`."""
+    """Which tokens count toward a conversation's loss; see `data.loss_on`."""
     allow_special_tokens: bool = False
-    """For losses, turn the names of control tokens in messages into control tokens, as `data.allow_special_tokens`."""
+    """When computing losses, tokenize special tokens in messages as control tokens; see `data.allow_special_tokens`."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum number of tokens of a row. Longer plain text is scored in pieces; other long rows are counted and
-    skipped. Default: the longest that the model or its server accepts."""
+    """Maximum tokens per row. Longer plain text is scored in pieces; other long rows are skipped and counted. Default:
+    the model's or server's limit."""
     precision: Literal["auto", "bf16", "fp32"] = "auto"
-    """Precision of the arithmetic, as `training.precision`."""
+    """Compute precision; see `training.precision`."""
     num_replicas: int = Field(default=1, ge=1)
-    """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
+    """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
     allow_code: bool = False
     """Allow tasks that run generated code, such as `humaneval`."""
     api_key_env: str = "OPENAI_API_KEY"
-    """Environment variable with the API key, if the model is the URL of a server."""
+    """Environment variable holding the API key, if the model is a server URL."""
     tokenizer: Annotated[Location, Field(min_length=1)] | None = None
-    """Run directory, folder or hub id with the tokenizer and chat template of a served model or adapter, for losses and
-    tasks with choices. The weights aren't needed. Default: the path or hub id that the server has loaded."""
+    """Run directory, folder or Hub ID with the tokenizer and chat template of a served model or adapter, for losses and
+    tasks with choices. The weights aren't needed. Default: the path or Hub ID that the server has loaded."""
     request_options: dict[str, Any] = {"temperature": 0}
-    """Parameters of the requests to a server. Set {} if it does not support a temperature. null omits a parameter that
-    raylm would send. Losses and tasks with choices use only `extra_headers`, `extra_query` and `timeout`."""
+    """Parameters for requests to a server. Use {} if it doesn't support temperature, or null to omit a parameter that
+    raylm would send. Losses and multiple-choice tasks use only `extra_headers`, `extra_query` and `timeout`."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
+    """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
 
     @model_validator(mode="after")
     def check_tasks(self) -> Self:
         if self.rewards and not self.data and (self.tasks or self.suite):
-            raise ValueError("rewards score completions for the rows of data. Set data")
+            raise ValueError("rewards need a dataset to generate completions for. Set data")
         return self
 
 
 class JudgeConfig(BaseConfig):
-    """Configuration of `raylm judge`: two files of completions for the same prompts, and the LLM judge.
+    """Configuration for `raylm judge`: two files of completions for the same prompts, and the LLM judge.
 
     Example:
         config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini")
     """
 
     old: Location = Field(min_length=1)
-    """Completions of the old model, written by `raylm generate`."""
+    """The old model's completions, written by `raylm generate`."""
     new: Location = Field(min_length=1)
-    """Completions of the new model for the same data."""
+    """The new model's completions for the same data."""
     url: str = "https://api.openai.com/v1"
-    """URL of an OpenAI-compatible endpoint, such as that of `raylm serve`."""
+    """URL of an OpenAI-compatible endpoint, such as `raylm serve`."""
     model: str = Field(min_length=1)
-    """Name of the judge at this endpoint."""
+    """The judge's model name at that endpoint."""
     api_key_env: str = "OPENAI_API_KEY"
     """Environment variable with the API key."""
     criteria: str = "Judge whether it is correct, helpful and clear, not its length."
-    """Instruction that says which completion is better."""
+    """Tells the judge what makes a completion better."""
     options: dict[str, Any] = {"temperature": 0}
-    """Further parameters of the requests. Remove temperature with {} if the judge does not support it."""
+    """Extra request parameters. Use {} if the judge doesn't support temperature."""
     num_requests: int = Field(default=8, ge=1)
-    """Number of requests at the same time."""
+    """Number of concurrent requests."""
     output: LocalPath = Field(default="verdicts.jsonl", pattern=r"\.jsonl$")
-    """JSON Lines file for the verdicts with their reasons."""
+    """JSON Lines file for the verdicts and the judge's reasoning."""
     overwrite: bool = False
-    """Replace verdicts about other completions or by another judge."""
+    """Replace existing verdicts from different completions or a different judge."""

@@ -1,4 +1,4 @@
-"""Configuration of `raylm generate`: offline batch inference."""
+"""Configuration for `raylm generate`: offline batch inference."""
 
 from typing import Annotated, Any, Literal, Self
 
@@ -12,100 +12,100 @@ STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
 class GenerateConfig(ActorPlacementConfig):
-    """Configuration of `raylm generate`: a model, prompts or datasets, and the output.
+    """Configuration for `raylm generate`: a model, prompts or datasets, and the output.
 
     Example:
         config = raylm.GenerateConfig(model="runs/mine", prompts=("Who are you?",), output="completions.jsonl")
     """
 
     model: Location = Field(min_length=1)
-    """Model: run directory, hub id, folder or GGUF file."""
+    """Model: run directory, Hub ID, folder or GGUF file."""
     adapter: Annotated[Location, Field(min_length=1)] | None = None
-    """LoRA adapter to use: a PEFT adapter folder."""
+    """PEFT folder of a LoRA adapter to apply."""
     prompts: tuple[str, ...] = ()
-    """Prompts, each as one user message."""
+    """Prompts to complete, each sent as a single user message."""
     data: Sources = ()
-    """Datasets with prompts, in the form of `data.train`: a path, or a list of paths and mappings with `path`,
+    """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
     `format`, `columns`, `split`, …"""
     output: Location = "generations.jsonl"
-    """File that ends with .jsonl or .jsonl.gz. It gets one object per row, in the order of the input."""
+    """Output file (.jsonl or .jsonl.gz), with one object per row in input order."""
     system: str | None = None
     """System prompt for conversations that have none. Default: the `data.system` exported with the model or adapter."""
     template: str = "auto"
-    """Chat template, as `data.template`. `none` continues plain text without a template."""
+    """Chat template; see `data.template`. `none` continues plain text without a template."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the chat template, such as {enable_thinking: false}. A column of this name overrides them for a row.
-    """
+    """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     turns: Literal["last", "all"] = "last"
     """`last`: generate the last assistant turn of a conversation. `all`: generate each assistant turn in order, with
     the earlier completions as history."""
     max_rows: int | None = Field(default=None, ge=1)
-    """Maximum number of rows to read: the first ones in the order of the files."""
+    """Read only the first N rows, in file order."""
     on_error: Literal["keep", "stop"] = "keep"
-    """`keep`: a row that fails is counted and written with the reason. `stop`: it stops the run."""
+    """How to handle a failed row. `keep`: count it and write its error to the output. `stop`: stop the run."""
     overwrite: bool = False
-    """Start from scratch if the output has completions made with other settings or other input."""
+    """Start over if the existing output came from different settings or input."""
 
     n: int = Field(default=1, ge=1)
     """Number of completions per prompt."""
     max_tokens: int = Field(default=256, ge=1)
-    """Maximum length of a completion in tokens."""
+    """Maximum tokens per completion."""
     temperature: float = Field(default=0.0, ge=0)
     """Sampling temperature; 0 is greedy. The model's generation_config.json is not used."""
     top_p: float = Field(default=1.0, gt=0, le=1)
     """Sample only from the most likely tokens whose probabilities add up to this value."""
     top_k: int = Field(default=0, ge=0)
-    """Sample only from this many of the most likely tokens. 0: all tokens."""
+    """Sample only from the k most likely tokens. 0 disables the limit."""
     min_p: float = Field(default=0.0, ge=0, le=1)
     """Minimum probability of a token, relative to the most likely one."""
     repetition_penalty: float = Field(default=1.0, gt=0)
-    """Values above 1 make tokens less likely that occur in the prompt or in the completion so far."""
+    """Values above 1 penalize tokens that already appear in the prompt or completion."""
     presence_penalty: float = Field(default=0.0, ge=-2, le=2)
     """Subtracted from the logits of tokens that occur in the completion so far."""
     frequency_penalty: float = Field(default=0.0, ge=-2, le=2)
-    """Subtracted from the logit of a token once for each of its occurrences in the completion so far."""
+    """Subtracted from a token's logit for each time it has appeared in the completion."""
     stop: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
-    """Strings that end a completion. They are not part of it."""
+    """Strings that end a completion. They aren't included in the output."""
     seed: int = Field(default=0, ge=0)
-    """Seed of sampling. The seed of each row is derived from it and the row's id."""
+    """Sampling seed. Each row's seed is derived from this and the row's ID."""
     logprobs: int | None = Field(default=None, ge=0)
-    """Return the log-probability of each token of the completion, and of this many of the most likely tokens at its
-    position. They are computed before temperature and top_p are applied."""
+    """Return each generated token's log-probability, plus this many top candidates per position. They're computed
+    before temperature and top_p are applied."""
     token_ids: bool | None = None
-    """`true`: return the token ids of each completion."""
+    """Return each completion's token IDs."""
     structured_outputs: dict[str, Any] = {}
     """Constraint for the completions: {json: SCHEMA}, {regex: PATTERN}, {choice: [TEXT, …]} or {grammar: EBNF}."""
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and completion in tokens. Default: the model's own, or as much as fits in memory."""
+    """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
-    """Size of the KV cache in GiB on a machine without GPU."""
+    """KV cache size in GiB, on machines without a GPU."""
     engine: dict[str, Any] = {}
-    """Further engine arguments under vLLM's own names, such as `tensor_parallel_size`."""
+    """Extra vLLM engine arguments, such as `tensor_parallel_size`."""
     num_replicas: int = Field(default=1, ge=1)
-    """Number of engines that work in parallel."""
+    """Number of engines to run in parallel."""
     num_cpus: int = Field(default=1, ge=1)
-    """CPUs per engine. Without GPU, also its number of compute threads."""
+    """CPUs per engine. Without a GPU, also sets the thread count."""
     batch_size: int = Field(default=64, ge=1)
-    """Rows that are sent to an engine, and written to the output, at once. An engine always works on several batches.
-    """
+    """Rows to send to an engine and write out at a time. Each engine keeps several batches in flight."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
+    """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
         if not self.prompts and not self.data:
             raise ValueError("set prompts or data")
         if self.n > 1 and self.temperature == 0:
-            raise ValueError(f"n={self.n} with temperature=0 gives {self.n} equal completions. Set temperature")
+            raise ValueError(f"n={self.n} with temperature=0 gives {self.n} identical completions. Set temperature")
         if self.n > 1 and self.turns == "all":
-            raise ValueError(f"turns=all continues each conversation with one completion, so it excludes n={self.n}")
+            raise ValueError(
+                f"turns=all continues each conversation with one completion, so it can't be combined with n={self.n}"
+            )
         if self.template == "none" and self.system:
-            raise ValueError("template=none continues plain text, so it excludes system")
+            raise ValueError("template=none continues plain text, so it can't be combined with system")
         kinds = list(self.structured_outputs)
         if kinds and (len(kinds) > 1 or kinds[0] not in STRUCTURES):
             raise ValueError(f"structured_outputs needs one of {', '.join(STRUCTURES)}, not {', '.join(kinds)}")

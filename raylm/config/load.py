@@ -63,13 +63,13 @@ def load_config(
 
 
 def dump_yaml(config: BaseConfig) -> str:
-    """Returns the resolved configuration as YAML, from which `load_config` restores it. Secrets in URLs are
-    hidden, and paths in the temporary folder of a Ray job are relative."""
+    """Returns the resolved configuration as YAML that `load_config` can read back. Secrets in URLs are hidden, and
+    paths inside a Ray job's temporary folder are made relative."""
     return to_yaml(make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))))
 
 
 def to_yaml(tree: Mapping[str, Any]) -> str:
-    """Returns a tree as YAML, from which `read_yaml` restores it."""
+    """Returns a tree as YAML that `read_yaml` can read back."""
     return yaml.dump(tree, Dumper=_Dumper, sort_keys=False, allow_unicode=True)
 
 
@@ -77,8 +77,8 @@ _NUMBER = r"[-+]?((\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|\.inf)$|\.nan$"
 
 
 class UniqueKeyLoader(yaml.SafeLoader):
-    """Returns numbers (of YAML 1.2) and booleans (also `yes`, `no`, `on` and `off`, as in YAML 1.1) as `PlainScalar`.
-    Reports duplicate keys, of which PyYAML would silently use the last one."""
+    """A YAML loader that rejects duplicate keys, where PyYAML would silently keep the last. Numbers (YAML 1.2) and
+    booleans (including YAML 1.1's `yes`, `no`, `on` and `off`) load as `PlainScalar`."""
 
     yaml_implicit_resolvers = {
         None: [
@@ -114,7 +114,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
     try:
         text = path.read_text(encoding="utf-8-sig")
     except FileNotFoundError:
-        raise ConfigError(str(path), "there is no such file.", "Check the path of the configuration.") from None
+        raise ConfigError(str(path), "there is no such file.", "Check the configuration path.") from None
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(str(path), f"cannot be read: {error}.") from None
     try:
@@ -125,7 +125,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
         where = f"{path}:{mark.line + 1}" if mark else str(path)
         raise ConfigError(where, f"not valid YAML: {problem}.") from None
     if not isinstance(tree, dict):
-        raise ConfigError(str(path), "a configuration is a mapping of sections, such as `model: {path: …}`.")
+        raise ConfigError(str(path), "a configuration must be a mapping of sections, such as `model: {path: …}`.")
     return tree
 
 
@@ -176,8 +176,8 @@ def _merge(
 
 
 def check_key(config_class: type[BaseConfig], dotted: str, where: str, *values: Any) -> None:
-    """Raises ConfigError if the configuration has no such key, or if the key can never have one of the values, whatever
-    the other settings are. where: source of the key, for the message."""
+    """Raises ConfigError if the key is unknown, or if a value is invalid regardless of other settings. where: the key's
+    source, for the message."""
     path = tuple(dotted.split("."))
     for value in values or [None]:
         tree: dict[str, Any] = {}
@@ -287,8 +287,7 @@ def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseMode
 def find_nearest_key(
     path: Sequence[str], config_class: type[BaseModel], known: Sequence[str] | None = None
 ) -> str | None:
-    """Returns the dotted key that is most similar to an unknown one, in the same section or in any section. None if no
-    key is similar.
+    """Returns the closest dotted key to an unknown one, from its own section or any other. None if nothing is close.
 
     path: the parts of the unknown key.
     known: keys of the same section, if it is in a list or mapping.

@@ -13,7 +13,7 @@ _MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")
 
 
 def infer_metric_mode(metric: str) -> Literal["min", "max"]:
-    """Returns whether a metric of metrics.jsonl, such as `eval/piqa/accuracy`, should be low or high."""
+    """Returns whether lower or higher is better for a metric such as `eval/piqa/accuracy`."""
     return "max" if metric.endswith(_MAXIMIZED) else "min"
 
 
@@ -24,7 +24,7 @@ class WandbConfig(BaseConfig):
     mode: Literal["online", "offline"] = "online"
     """`offline` writes to `run.dir`/wandb and sends nothing; `wandb sync` uploads it later."""
     entity: Name | None = None
-    """User or team that owns the project. Default: the default entity of the API key."""
+    """User or team that owns the project. Default: the API key's default entity."""
 
 
 class MlflowConfig(BaseConfig):
@@ -51,13 +51,13 @@ class MetricsConfig(BaseConfig):
     report_to: tuple[TrackerName, ...] = ("tensorboard",)
     """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""
     log_interval_steps: int = Field(default=1, ge=1)
-    """Steps between two lines of metrics.jsonl. Metrics are read from the device only for these steps."""
+    """Log to metrics.jsonl every N steps. Metrics are only read from the device on those steps."""
     project: Name = "raylm"
-    """Project (W&B) or experiment (MLflow) of the run."""
+    """W&B project or MLflow experiment."""
     run_name: Name | None = None
     """Name of the run in trackers and in its report. Default: the last part of `run.dir`."""
     group: Name | None = None
-    """Name that related runs share: the group in W&B, a tag `group` in MLflow."""
+    """Groups related runs. Sets the group in W&B and a `group` tag in MLflow."""
     tags: tuple[Name, ...] = ()
     """Tags such as `baseline` or `team=nlp`. MLflow stores the latter as name and value."""
     wandb: OptionalSection[WandbConfig] = WandbConfig()
@@ -74,7 +74,7 @@ class MetricsConfig(BaseConfig):
     @classmethod
     def check_project(cls, project: str) -> str:
         if match := re.search(r"[/\\#?%:]", project):
-            raise ValueError(f"the name of a project cannot contain {match[0]!r}")
+            raise ValueError(f"a project name cannot contain {match[0]!r}")
         return project
 
     @model_validator(mode="after")
@@ -82,6 +82,6 @@ class MetricsConfig(BaseConfig):
         for name in ("wandb", "mlflow"):
             if name in self.model_fields_set and name not in self.report_to:
                 raise ValueError(
-                    f"section metrics.{name} needs {name} in metrics.report_to. Add it, or remove the section"
+                    f"the metrics.{name} section needs {name} in metrics.report_to. Add it, or remove the section"
                 )
         return self

@@ -1,8 +1,8 @@
 """Translates other tools' configuration keys to raylm's settings.
 
-Configuration files of Axolotl, LLaMA-Factory, TRL and ms-swift are recognized as a whole. migration.yaml is the only
-list of their keys: the tables of docs/from-TOOL.md are generated from it. A key is never matched by its name alone,
-because the same name can have another meaning (`stage`, `model`, `adapter`).
+Axolotl, LLaMA-Factory, TRL and ms-swift files are recognized as a whole, never by a single key, because names like
+`stage`, `model` and `adapter` mean different things in each tool. migration.yaml is the only list of their keys, and
+the tables in docs/from-TOOL.md are generated from it.
 """
 
 import re
@@ -19,15 +19,15 @@ SERVER_ONLY = {"speculation": "Set engine.speculative_config."}
 
 TOOLS = ("Axolotl", "LLaMA-Factory", "TRL", "ms-swift")
 SETTING = re.compile(r"`([a-z]+(?:\.[a-z_]+)+)(?:=([^`]+))?`")
-"""A setting of `raylm train` in the advice of a row: its dotted key and, if there is one, its value."""
+"""Matches a `raylm train` setting in a row's advice: its dotted key and optional value."""
 _ABBREVIATIONS = {"epochs": "training.num_epochs", "r": "lora.rank"}
 """Frequent names that are not keys of any of the tools."""
 
 
 def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
-    """Raises ConfigError if a training configuration is that of another tool.
+    """Raises ConfigError if a training configuration was written for another tool.
 
-    The message lists each of its keys, with raylm's settings or as not known.
+    The message gives raylm's equivalent for each key, or lists it as unrecognized.
 
     where: source of the tree, for the message.
     """
@@ -38,10 +38,10 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
     known = [key for key in tree if key in advice]
     unknown = [str(key) for key in tree if key not in advice]
     width = max(map(len, known))
-    lines = [f"is a configuration of {tool}. Write a new one with the settings of raylm:"]
+    lines = [f"is a configuration for {tool}. Rewrite it with these raylm settings:"]
     lines += [f"  {key.ljust(width)}  {advice[key].replace('`', '')}" for key in known]
     if unknown:
-        lines.append(f"Not known: {', '.join(unknown)}.")
+        lines.append(f"Not recognized: {', '.join(unknown)}.")
     lines.append(f"{get_page_path(tool)} describes the differences and more settings.")
     raise ConfigError(where, "\n".join(lines))
 
@@ -56,12 +56,12 @@ def find_counterpart(name: str) -> str | None:
 
 
 def get_page_path(tool: str) -> str:
-    """Returns the path of the documentation page of a tool, relative to the repository."""
+    """Returns the path of a tool's migration guide, relative to the repository."""
     return f"docs/from-{tool.lower()}.md"
 
 
 def read_tool_table(tool: str) -> dict[str, str]:
-    """Returns the table of a tool: keys, with commas between -> advice in Markdown."""
+    """Returns a tool's table: comma-separated keys -> advice in Markdown."""
     tables = _read_tables()
     return tables[tool] | tables["all"]
 

@@ -106,14 +106,14 @@ class KtoSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RewardModelSettings:
-    """Hyperparameters of the training of a reward model."""
+    """Hyperparameters for training a reward model."""
 
     center_rewards_coefficient: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyGradientSettings:
-    """Hyperparameters of GRPO and its variants. The defaults are those of GRPO."""
+    """Hyperparameters of GRPO and its variants, with GRPO's defaults."""
 
     advantages: AdvantageEstimator = "standardized"
     average: LossAverage = "sequences"
@@ -196,50 +196,46 @@ OBJECTIVES = {
 
 
 class ObjectiveConfig(BaseConfig):
-    """What training optimizes (docs/alignment.md). The defaults of the settings depend on the objective; they are given
-    in parentheses."""
+    """What training optimizes (docs/alignment.md). Defaults depend on the objective and are shown in parentheses."""
 
     name: ObjectiveName = "sft"
-    """`sft`: supervised fine-tuning (SFT) with the next-token loss. `dpo`, `ipo`, `simpo` and `orpo`: preference
-    training on pairs of a chosen and a rejected completion. `kto`: preference training on single completions with a
-    label, good or bad. `reward`: trains a reward model on pairs. The others are online RL: they train on completions
-    that the model generates, and need the section `rollout` (docs/online-training.md). `grpo`, `dr_grpo`, `rloo`,
-    `dapo`, `gspo` and `cispo`: policy gradients, which differ in the defaults of the settings below. `raft`: next-token
-    loss on the best completion of each prompt. `online_dpo`: DPO on the best and the worst completion. `distill` and
-    `online_distill`: the model learns the distribution of a larger one, on the completions of the dataset or on its own
-    (docs/distillation.md)."""
+    """Training objective. `sft`: supervised fine-tuning with the next-token loss. `dpo`, `ipo`, `simpo` and `orpo`:
+    preference training on chosen and rejected pairs. `kto`: preference training on completions labeled good or bad.
+    `reward`: a reward model, trained on pairs. Online RL objectives train on the model's own completions and need the
+    `rollout` section (docs/online-training.md). `grpo`, `dr_grpo`, `rloo`, `dapo`, `gspo` and `cispo`: policy
+    gradients, with different defaults for the settings below. `raft`: next-token loss on each prompt's best completion.
+    `online_dpo`: DPO on the best and worst completions. Finally, `distill` and `online_distill` match a larger model's
+    distribution, on the dataset's completions or the model's own (docs/distillation.md)."""
     function: CodeLocation | None = None
-    """`sft`: your own loss, as `file.py:name`: a function of the log-probabilities of the trained tokens that returns
-    the loss of each (docs/training.md). Evaluations still measure the next-token loss. In Python, also the function
-    itself."""
+    """`sft`: a custom loss (`file.py:name`) that takes the trained tokens' log-probabilities and returns a loss per
+    token (docs/training.md). Evaluation still uses the next-token loss. In Python, you can pass the function
+    directly."""
     teacher: Location | None = None
-    """`distill` and `online_distill`: the model to learn from: hub id, folder or run directory. Each token of the model
-    must have the same id in it. Policy gradients: the reference model of the KL term, in place of the initial
-    weights."""
+    """Teacher for `distill` and `online_distill`: a Hub ID, folder or run directory. It must use the same ID for each
+    of the student's tokens. For policy gradients, it replaces the initial weights as the KL reference model."""
     teacher_revision: str | None = None
-    """Branch, tag or commit of the teacher on the hub."""
+    """Branch, tag or commit of the teacher on the Hub."""
     teacher_trust_remote_code: bool = False
-    """Run Python code from the repository of the teacher. Enable it only for authors you trust."""
+    """Run Python code from the teacher's repository. Enable it only for authors you trust."""
     divergence: KlDirection | None = None
     """`distill` and `online_distill`: direction of the KL divergence. `forward` is mass-covering: the model learns all
-    tokens that the teacher finds likely (the default of `distill`). `reverse` is mode-seeking: it avoids tokens that
-    the teacher finds unlikely (the default of `online_distill`)."""
+    tokens that the teacher finds likely (the default for `distill`). `reverse` is mode-seeking: it avoids tokens that
+    the teacher finds unlikely (the default for `online_distill`)."""
     beta: Annotated[float, Field(gt=0)] | None = None
     """`dpo` and `kto`: how strongly the model is kept close to the reference model (0.1). `ipo`: the same, called tau
     in the paper (0.1). `simpo`: scale of the rewards (2.5). `orpo`: weight of the odds-ratio term (0.1)."""
     margin: Annotated[float, Field(ge=0)] | None = None
     """`simpo`: target difference between the rewards of the chosen and the rejected completion (1.375)."""
     label_smoothing: Annotated[float, Field(ge=0, lt=0.5)] | None = None
-    """`dpo`: assumed fraction of pairs whose completions are swapped (0)."""
+    """`dpo`: fraction of pairs assumed to be mislabeled (0)."""
     robust: bool | None = None
-    """`dpo`: use the unbiased loss for swapped pairs (robust DPO) instead of the smoothed one, which is conservative
-    DPO (false)."""
+    """`dpo`: handle mislabeled pairs with robust DPO's unbiased loss instead of conservative DPO's smoothed loss
+    (false)."""
     length_normalized: bool | None = None
-    """`dpo`: use the mean log-probability of the tokens instead of the sum (false). It needs a larger `beta`, about 5.
-    """
+    """`dpo`: average token log-probabilities instead of summing them (false). Needs a larger `beta`, around 5."""
     nll_weight: Annotated[float, Field(ge=0)] | None = None
-    """`dpo`, `ipo` and `simpo`: weight of the next-token loss of the chosen completion (0). It keeps the probability of
-    the chosen completion from falling."""
+    """`dpo`, `ipo` and `simpo`: weight of a next-token loss on the chosen completion (0), which keeps its probability
+    from falling."""
     center_rewards_coefficient: Annotated[float, Field(ge=0)] | None = None
     """`reward`: weight of the squared sum of both rewards (0), which keeps rewards near 0. A common value is 0.01."""
     desirable_weight: Annotated[float, Field(gt=0)] | None = None
@@ -255,27 +251,27 @@ class ObjectiveConfig(BaseConfig):
     tokens, so long rollouts have more weight. `constant`: sum over the tokens divided by `rollout.max_tokens`, then the
     mean over rollouts."""
     importance_sampling_level: ImportanceSamplingLevel | None = None
-    """Policy gradients: importance ratio between the current policy and the one that generated the rollouts, for each
-    token or for each sequence. `none`: no correction."""
+    """Policy gradients: whether the importance ratio between the current and rollout policies is computed per token or
+    per sequence. `none`: no correction."""
     clip_low: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Policy gradients: the lower limit of the ratio is 1 - clip_low."""
+    """Policy gradients: clip the importance ratio from below at 1 - clip_low."""
     clip_high: Annotated[float, Field(gt=0)] | None = None
-    """Policy gradients: the upper limit of the ratio is 1 + clip_high."""
+    """Policy gradients: clip the importance ratio from above at 1 + clip_high."""
     keep_clipped: bool | None = None
-    """Policy gradients: tokens beyond the limits keep their gradient, with the clipped ratio as a constant weight. If
-    false, they have no gradient."""
+    """Policy gradients: keep the gradient of clipped tokens, using the clipped ratio as a constant weight. If false,
+    they get no gradient."""
     kl_weight: Annotated[float, Field(ge=0)] | None = None
-    """Policy gradients: weight of the KL divergence from the reference model (0). Above 0, each step needs a
-    forward pass with the initial weights, of which each rank keeps a copy in host memory."""
+    """Policy gradients: weight of the KL penalty against the reference model (0). Above 0, each rank keeps the initial
+    weights in host memory and runs an extra forward pass with them each step."""
     mask_truncated_completions: bool | None = None
-    """Policy gradients: do not train on completions that reached `rollout.max_tokens`, or on conversations that
-    have such a completion or that a limit has ended."""
+    """Policy gradients: don't train on completions that hit `rollout.max_tokens`, or on conversations that contain one
+    or were cut short by a limit."""
     overlong_tokens: Annotated[int, Field(ge=0)] | None = None
-    """Policy gradients: number of tokens before `rollout.max_tokens` within which the reward falls linearly by up to 1
+    """Policy gradients: length penalty that grows linearly to 1 over this many tokens before `rollout.max_tokens`
     (0)."""
     dynamic_sampling: bool | None = None
-    """Policy gradients: replace prompts whose rollouts all have the same reward by other prompts, in up to three
-    attempts. Such prompts have no gradient."""
+    """Policy gradients: replace prompts whose rollouts all get the same reward, since they give no gradient. Tries up
+    to three times."""
 
     @property
     def spec(self) -> ObjectiveSpec:

@@ -1,4 +1,4 @@
-"""Ray's placement options under Ray's names: the base classes of all configurations that start processes on nodes."""
+"""Base classes that add Ray's placement options to every configuration that starts processes on nodes."""
 
 from typing import Annotated, Self
 
@@ -25,7 +25,7 @@ class NodeSelectionConfig(BaseConfig):
     """The nodes on which processes may run."""
 
     accelerator_type: Annotated[str, Field(min_length=1)] | None = None
-    """Use only nodes with this type of GPU, by Ray's name, such as `H100` (docs/cluster.md)."""
+    """Use only nodes with this Ray accelerator type, such as `H100` (docs/cluster.md)."""
     label_selector: dict[str, str] = {}
     """Use only nodes with these labels, such as {team: search}. As in Ray, a value can also be `!a`, `in(a,b)` or
     `!in(a,b)`."""
@@ -38,7 +38,7 @@ class NodeSelectionConfig(BaseConfig):
         return value
 
     def inherit_nodes(self, parent: "NodeSelectionConfig") -> Self:
-        """Returns a copy with the `accelerator_type` and `label_selector` of the parent, unless one of them is set."""
+        """Returns a copy with the parent's `accelerator_type` and `label_selector`, unless either is already set."""
         if self.accelerator_type or self.label_selector:
             return self
         return self.model_copy(update={name: getattr(parent, name) for name in NodeSelectionConfig.model_fields})
@@ -48,7 +48,7 @@ class ActorPlacementConfig(NodeSelectionConfig):
     """Placement of engines, replicas and reward sources."""
 
     resources: CustomResources = {}
-    """Custom resources of Ray that each engine, replica or reward source reserves, such as {fast_disk: 1}."""
+    """Custom Ray resources that each engine, replica or reward source reserves, such as {fast_disk: 1}."""
 
     @property
     def placement(self) -> Placement:
@@ -60,7 +60,7 @@ class WorkerPlacementConfig(NodeSelectionConfig):
     """Placement of training workers."""
 
     resources_per_worker: CustomResources = {}
-    """Custom resources of Ray that each worker reserves, such as {fast_disk: 1}."""
+    """Custom Ray resources that each worker reserves, such as {fast_disk: 1}."""
     placement_strategy: PlacementStrategy | None = None
     """How Ray distributes the workers: on as few nodes as possible (`PACK`, the default), on as many as possible
     (`SPREAD`), all on one node (`STRICT_PACK`), or each on its own (`STRICT_SPREAD`)."""

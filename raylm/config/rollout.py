@@ -28,16 +28,16 @@ class RewardConfig(ActorPlacementConfig):
     """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
     path: Annotated[Location, ACCEPT_OBJECT] = Field(min_length=1)
-    """Function, as `file.py:name` or `package.module:name`, or a reward model: a run, a model folder or a URI. In
-    Python, also the function itself."""
+    """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI). In
+    Python, you can pass the function directly."""
     weight: float = 1.0
-    """Factor of its rewards in the sum over all sources."""
+    """This source's weight in the total reward."""
     num_gpus: float = Field(default=0.0, ge=0)
-    """GPUs for a reward model, such as 0.5. 0: it runs on CPUs."""
+    """GPUs for a reward model, such as 0.5. Use 0 to run it on CPUs."""
     revision: str | None = None
-    """Branch, tag or commit of a reward model on the hub."""
+    """Branch, tag or commit of a reward model on the Hub."""
     trust_remote_code: bool = False
-    """Run Python code from the repository of a reward model. Enable it only for authors you trust."""
+    """Run Python code from the reward model's repository. Enable it only for authors you trust."""
 
     @property
     def is_function(self) -> bool:
@@ -46,12 +46,12 @@ class RewardConfig(ActorPlacementConfig):
 
     @property
     def reserved_gpus(self) -> float:
-        """GPUs of its process. A function has none."""
+        """GPUs reserved for this source; 0 for a function."""
         return 0.0 if self.is_function else self.num_gpus
 
     def make_demand(self, where: str) -> Demand:
-        """Returns what its process needs of the cluster. where: the setting that lists it."""
-        remedy = f"Lower num_gpus of {self.path}, or select other nodes."
+        """Returns the cluster resources this source needs. where: the setting that lists it."""
+        remedy = f"Lower num_gpus for {self.path}, or select other nodes."
         return Demand("reward source", 1, {"GPU": self.reserved_gpus}, self.placement, where, remedy)
 
 
@@ -65,56 +65,54 @@ def _is_file(path: str) -> bool:
 
 
 class RolloutConfig(ActorPlacementConfig):
-    """Rollouts that the model generates during online training (RLHF, RL with verifiable rewards), and their rewards
-    (docs/online-training.md). With other objectives, only completions for `data.eval` are generated: their mean reward
-    is `eval/reward` (docs/evaluation.md). There is no `top_p`, `top_k` or `min_p`, because training needs the
-    probabilities of the full distribution. The placement options are for the engines, which by default run on the same
-    nodes as the workers."""
+    """How rollouts are generated and rewarded in online training: RLHF and RL with verifiable rewards
+    (docs/online-training.md). Other objectives only generate completions for `data.eval`, and log their mean reward as
+    `eval/reward` (docs/evaluation.md). There's no `top_p`, `top_k` or `min_p`, because training needs probabilities
+    from the full distribution. Placement options apply to the engines, which run on the workers' nodes by default."""
 
     rewards: RewardSources = ()
     """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
     `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
     num_generations: int = Field(default=8, ge=1)
-    """Number of rollouts for each prompt (the group size). Only `online_distill` works with one."""
+    """Rollouts per prompt (the group size). Must be at least 2, except with `online_distill`."""
     max_tokens: int = Field(default=256, ge=1)
-    """Maximum length of a completion in tokens. Prompts longer than `data.max_seq_len` minus this number are
+    """Maximum tokens per completion. Prompts longer than `data.max_seq_len` minus this number are
     rejected."""
     temperature: float = Field(default=1.0, gt=0)
     """Sampling temperature."""
     environment: CodeLocation | tuple[CodeLocation, ...] | None = None
-    """What replies to the model in multi-turn rollouts: a class, as `file.py:Name`, or a list of functions that
-    the model can call. In Python, also the class or the functions themselves."""
+    """Environment that replies to the model in multi-turn rollouts: a class (`file.py:Name`) or a list of functions the
+    model can call. In Python, you can pass them directly."""
     agent: Annotated[str, ACCEPT_OBJECT] | None = None
-    """Your own agent in place of `environment`: a function, as `file.py:name`, or a command. It talks to the model at
-    the URL in OPENAI_BASE_URL. In Python, also the function itself."""
+    """Your own agent, instead of `environment`: a function (`file.py:name`) or a command. It reaches the model at the
+    URL in OPENAI_BASE_URL. In Python, you can pass the function directly."""
     max_turns: int = Field(default=8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(default=60.0, gt=0)
-    """With `environment`: maximum time of a call of a tool. The model gets the error as its result. It also limits
-    the cleanup after a rollout, with `agent` too."""
+    """With `environment`: tool call timeout in seconds. The model sees the error as the tool's result. Also limits
+    cleanup after a rollout, including with `agent`."""
     timeout_s: float = Field(default=600.0, gt=0)
-    """Maximum time of a rollout with `environment` or `agent`. Later ones have no reward. It must be below
+    """Timeout in seconds for an `environment` or `agent` rollout. Rollouts that time out get no reward. Must be below
     `cluster.stuck_timeout_s`."""
     steps_per_generation: int = Field(default=1, ge=1)
-    """Number of optimizer steps whose rollouts are generated together, as one generation batch. More steps need fewer
-    updates of the engines' weights, but train on older rollouts. Only the policy gradients correct for this."""
+    """Optimizer steps per generation batch. Higher values sync weights to the engines less often but train on older
+    rollouts, which only policy gradients correct for."""
     max_staleness: int = Field(default=0, ge=0)
-    """Number of generation batches that are generated ahead, while earlier ones are trained on. The rollouts are then
-    off-policy by this number of batches, which only the policy gradients correct. Saves time if engines and workers
-    have their own GPUs."""
+    """Number of batches to generate ahead while earlier ones train. This saves time when engines and workers have
+    separate GPUs, but makes rollouts off-policy by that many batches, which only policy gradients correct for."""
     num_engines: int = Field(default=1, ge=1)
     """Number of vLLM engines."""
     engine: dict[str, Any] = {}
-    """Further arguments of the engines, under vLLM's names, such as {tensor_parallel_size: 2}."""
+    """Extra vLLM engine arguments, such as {tensor_parallel_size: 2}."""
     reward_timeout_s: float = Field(default=60.0, gt=0)
-    """Maximum time of a call of a reward function, which scores the rollouts of one prompt."""
+    """Timeout in seconds for a reward function call, which scores one prompt's rollouts."""
     max_unscored_ratio: float = Field(default=0.1, ge=0, le=1)
-    """Maximum fraction of rollouts without a reward, for example because a function failed, as the mean of 8 generation
-    batches or evaluations. The run stops above it, or if no rollout of a generation batch has a reward, but not because
-    of a single call. 0: it stops at the first such rollout. 1: it never stops."""
+    """Stop the run if more than this fraction of rollouts get no reward (say, because a function failed), averaged over
+    8 generation batches or evaluations, or if a whole batch gets none. A single failed call isn't enough. 0 stops at
+    the first unscored rollout, and 1 never stops."""
     replay: LocalPath | None = None
-    """Run directory of an earlier run. Its recorded rollouts are trained on again, without generating any. No engine is
-    started, unless `data.eval` needs one."""
+    """Train on the rollouts recorded in this run directory instead of generating new ones. No engine starts unless
+    `data.eval` needs one."""
 
     @property
     def is_multi_turn(self) -> bool:
@@ -151,8 +149,8 @@ class RolloutConfig(ActorPlacementConfig):
         return (paths,) if isinstance(paths, str) else paths
 
     def inherit_nodes(self, parent: NodeSelectionConfig) -> Self:
-        """Returns a copy in which the engines and each reward source select the nodes of the parent, unless they select
-        their own."""
+        """Returns a copy whose engines and reward sources inherit the parent's node selection, unless they have their
+        own."""
         rewards = tuple(source.inherit_nodes(parent) for source in self.rewards)
         return super().inherit_nodes(parent).model_copy(update={"rewards": rewards})
 
@@ -160,7 +158,7 @@ class RolloutConfig(ActorPlacementConfig):
     @classmethod
     def check_agent(cls, value: str | None) -> str | None:
         if value and value.endswith(".py") and (" " not in value or _is_file(value)):
-            raise ValueError(f"names no function: write {value}:NAME, or the command python {shlex.quote(value)}")
+            raise ValueError(f"doesn't name a function. Use {value}:NAME, or the command python {shlex.quote(value)}")
         return value
 
     @field_validator("engine")

@@ -1,4 +1,4 @@
-"""Configuration of `raylm score`."""
+"""Configuration for `raylm score`."""
 
 from typing import Annotated
 
@@ -10,7 +10,7 @@ from raylm.config.placement import ActorPlacementConfig
 
 
 class ScoreConfig(ActorPlacementConfig):
-    """Configuration of `raylm score`: a reward model, datasets with completions, and the output.
+    """Configuration for `raylm score`: a reward model, datasets with completions, and the output.
 
     Example:
         data = (raylm.SourceConfig(path="completions.jsonl"),)
@@ -18,16 +18,16 @@ class ScoreConfig(ActorPlacementConfig):
     """
 
     model: Location = Field(min_length=1)
-    """Reward model: run directory, exported folder, or hub id."""
+    """Reward model: run directory, exported folder, or Hub ID."""
     data: Sources = Field(min_length=1)
-    """Datasets whose completions are scored, in the form of `data.train`. Output of `raylm generate` works too."""
+    """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"
-    """File that ends with .jsonl or .jsonl.gz. Each row is the input row with `score`, with `scores` if it
-    has several completions, or with `error` if it cannot be scored."""
+    """Output file (.jsonl or .jsonl.gz). Each input row gains `score`, `scores` if it has several completions, or
+    `error` if it can't be scored."""
     template: str = "auto"
-    """Chat template, as `data.template`."""
+    """Chat template; see `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
-    """Variables of the chat template, such as {enable_thinking: false}."""
+    """Chat template variables, such as {enable_thinking: false}."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     max_seq_len: Annotated[int, Field(ge=8)] | None = None
@@ -35,12 +35,12 @@ class ScoreConfig(ActorPlacementConfig):
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to score."""
     overwrite: bool = False
-    """Replace an output made with other settings or other input."""
+    """Replace existing output from different settings or input."""
     batch_size: int = Field(default=64, ge=1)
-    """Rows that are sent to a replica at once."""
+    """Rows to send to a replica at a time."""
     num_replicas: int = Field(default=1, ge=1)
-    """Copies of the model that work in parallel, each on its own GPU if the nodes have GPUs."""
+    """Number of model copies to run in parallel, each on its own GPU if the nodes have GPUs."""
     num_cpus: int = Field(default=1, ge=1)
-    """CPUs per replica. Without GPU, also its number of threads."""
+    """CPUs per replica. Without a GPU, also sets the thread count."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
+    """Address of a running Ray cluster. The default is the same as for `cluster.address`."""

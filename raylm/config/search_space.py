@@ -1,7 +1,7 @@
-"""The search space of a sweep: the values that each hyperparameter can have.
+"""A sweep's search space: the values each hyperparameter can take.
 
-Distributions of Ray Tune, such as `tune.loguniform`, are translated when the configuration is validated. So the files
-of a sweep stay YAML, and the command line can resume it. Random values come from Tune's own distributions.
+Ray Tune distributions such as `tune.loguniform` are translated during validation, so a sweep can be stored as YAML and
+resumed from the command line. Sampling still uses Tune's own distributions.
 """
 
 import math
@@ -32,12 +32,12 @@ _USE_CONDITIONS = "For values that depend on other settings, list alternatives w
 
 
 def list_tune_classes(value: object) -> set[str]:
-    """Returns the names of the classes of Ray Tune of which a value is an instance. Does not import Ray."""
+    """Returns the names of the Ray Tune classes that a value is an instance of, without importing Ray."""
     return {base.__name__ for base in type(value).__mro__ if base.__module__.startswith("ray.tune.")}
 
 
 def contains_distribution(value: object) -> bool:
-    """Returns whether a value or one of its items is a distribution or a `grid_search` of Ray Tune."""
+    """Returns whether a value is or contains a Ray Tune distribution or `grid_search`."""
     if isinstance(value, dict):
         return "grid_search" in value or any(map(contains_distribution, value.values()))
     if isinstance(value, list | tuple):
@@ -56,8 +56,7 @@ def flag_grid_searches(space: object) -> list[bool]:
 
 
 def convert_to_builtins(value: Any) -> Any:
-    """Returns a value as a JSON or YAML file would: with lists for tuples, ranges and arrays, and Python's numbers for
-    those of NumPy."""
+    """Converts tuples, ranges and arrays to lists, and NumPy numbers to Python numbers, as a JSON round trip would."""
     if type(value).__module__ == "numpy" and hasattr(value, "tolist"):
         return value.tolist()
     if isinstance(value, list | tuple | range):
@@ -76,7 +75,7 @@ def _check_range(value: ValueT) -> ValueT:
 def _check_list(value: object) -> list[Any] | None:
     values = convert_to_builtins(value)
     if contains_distribution(values):
-        raise ValueError(f"cannot contain distributions of Ray Tune. {_USE_CONDITIONS}")
+        raise ValueError(f"cannot contain Ray Tune distributions. {_USE_CONDITIONS}")
     if values is not None and not isinstance(values, list):
         raise ValueError(f"needs a list, such as [{value}]")
     return values
@@ -117,11 +116,11 @@ class DimensionConfig(BaseConfig):
     uniform: Range | None = None
     """[low, high]: uniform distribution."""
     loguniform: Range | None = None
-    """[low, high]: uniform distribution of the logarithm."""
+    """[low, high]: log-uniform distribution."""
     integers: IntegerRange | None = None
     """[low, high]: uniform over integers, both ends included."""
     log_integers: IntegerRange | None = None
-    """[low, high]: integers with a uniform distribution of the logarithm, both ends included."""
+    """[low, high]: log-uniform over integers, both ends included."""
     suggested: Literal[True] | None = None
     """Use the range that raylm suggests for the chosen optimizer and method. Only for `optimizer.learning_rate`."""
     multiple_of: Annotated[float, Field(gt=0)] | None = None
@@ -143,9 +142,9 @@ class DimensionConfig(BaseConfig):
         if self.is_range and self.kind != "suggested":
             low, high = self.bounds
             if low >= high:
-                raise ValueError(f"{self.kind}: the lower end {low:g} is not below the upper end {high:g}")
+                raise ValueError(f"{self.kind}: the lower bound {low:g} is not below the upper bound {high:g}")
             if self.kind in _LOGARITHMIC and low <= 0:
-                raise ValueError(f"{self.kind} needs a lower end above 0, not {low:g}. Raise it, or use uniform")
+                raise ValueError(f"{self.kind} needs a lower bound above 0, not {low:g}. Raise it, or use uniform")
         return self
 
     @model_validator(mode="after")
@@ -163,7 +162,7 @@ class DimensionConfig(BaseConfig):
         if self.multiple_of is None:
             return self
         if self.choice is not None or self.suggested:
-            raise ValueError(f"multiple_of is not for {self.kind}. Remove it")
+            raise ValueError(f"multiple_of doesn't apply to {self.kind}. Remove it")
         if self.is_integer and not self.multiple_of.is_integer():
             raise ValueError(f"{self.kind} needs an integer as multiple_of, not {self.multiple_of:g}")
         for end in self.bounds:
@@ -200,7 +199,7 @@ class DimensionConfig(BaseConfig):
 
     @property
     def is_logarithmic(self) -> bool:
-        """Whether values are sampled by their logarithm."""
+        """Whether values are sampled on a log scale."""
         return self.kind in _LOGARITHMIC
 
     def quantize(self, value: float) -> float | int:
@@ -266,7 +265,9 @@ def _list_alternatives(value: Any) -> list[Any]:
         return [_translate_distribution(value)]
     members = list(value) if isinstance(value, list | tuple) else [value]
     if any(contains_distribution(member) for member in members if not isinstance(member, dict)):
-        raise ValueError("a list cannot contain distributions of Ray Tune. Use one, such as a tune.choice of lists")
+        raise ValueError(
+            "a list cannot contain Ray Tune distributions. Use a single distribution, such as a tune.choice of lists"
+        )
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
     for dimension in dimensions:
         if not isinstance(dimension, dict | DimensionConfig):

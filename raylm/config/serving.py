@@ -1,4 +1,4 @@
-"""Configuration of `raylm serve` and `raylm deploy`: the Serve application, and the endpoint that clients use."""
+"""Configuration for `raylm serve` and `raylm deploy`: the Serve application, and the endpoint that clients use."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from raylm.utils.placement import Placement, PlacementStrategy
 DEFAULT_APP_NAME = "raylm"
 _HOST_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
 AUTHORITY = re.compile(rf"(?P<name>{_HOST_NAME})(:[0-9]{{1,5}})?", re.ASCII | re.IGNORECASE)
-"""A host name or an IP address, with an optional port, as in the header `Host`."""
+"""A host name or an IP address, with an optional port, as in the `Host` header."""
 _APP_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 _ROUTE_PREFIX = re.compile(r"/|(/\w[\w.-]*)+", re.ASCII)
 """Stricter than Serve, which copies the prefix into the configuration of HAProxy that all applications share."""
@@ -44,18 +44,17 @@ class LimitsConfig(BaseConfig):
     max_concurrent: Count | None = None
     """Maximum number of requests in the engine. Default: no limit, and the engine queues them."""
     max_queue: Annotated[int, Field(ge=0)] | None = None
-    """Maximum number of requests that wait because of `max_concurrent`; further ones get status 429. Default:
-    `max_concurrent`."""
+    """Maximum number of requests waiting on `max_concurrent`. Any more get HTTP 429. Default: `max_concurrent`."""
     request_timeout_s: Annotated[float, Field(gt=0)] | None = None
-    """Maximum time in seconds from the arrival of a request to the end of its response, including the queue. After it,
-    the client gets status 504, or an error event if the response is a stream that has begun."""
+    """Timeout in seconds for the whole request, including time in the queue. The client gets HTTP 504, or an error
+    event if streaming has already started."""
     max_request_mib: float = Field(default=16.0, gt=0)
-    """Maximum size of a request body in MiB; a larger one gets status 413."""
+    """Maximum request body size in MiB. Larger requests get HTTP 413."""
     requests_per_minute: Count | None = None
-    """Maximum number of requests per minute for API keys without their own limit; further ones get status 429."""
+    """Request rate limit for API keys that don't have their own. Requests over the limit get HTTP 429."""
     tokens_per_minute: Count | None = None
-    """Maximum number of prompt and generated tokens per minute for API keys without their own limit; further requests
-    get status 429."""
+    """Token rate limit (prompt plus generated) for API keys that don't have their own. Requests over the limit get HTTP
+    429."""
 
     @field_validator("*", mode="before")
     @classmethod
@@ -85,43 +84,42 @@ class ModelArgs(ActorPlacementConfig):
     """One model of the application: its name, engine and replicas."""
 
     model: Location = ""
-    """Hub id, folder, GGUF file or run directory."""
+    """Hub ID, folder, GGUF file or run directory."""
     name: Annotated[str, Field(min_length=1)] | None = None
     """Model name for clients. Default: the last part of `model`, or the name of the run that exported it."""
     aliases: list[Annotated[str, Field(min_length=1)]] = []
-    """Further names that clients can use. Responses always contain `name`."""
+    """Other names that clients can use. Responses always use `name`."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
-    """Maximum length of prompt and completion in tokens. Default: the model's own, or as much as fits in memory."""
+    """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
     dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
-    """Data type of the engine. `auto`: on a GPU the model's own; on a CPU bfloat16 if the CPU supports it
-    natively (AMX, AVX512-BF16) and it keeps what the training has changed, else float32."""
+    """The engine's data type. `auto` uses the model's own on a GPU. On a CPU, it uses bfloat16 if that's natively
+    supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and float32 otherwise."""
     verify: bool = True
-    """Whether a replica compares its engine with the `verify.json` of the model and of each adapter, and refuses other
-    weights."""
+    """Have each replica check the model and its adapters against their `verify.json`, and reject weights that don't
+    match."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
-    """Size of the KV cache of a replica in GiB, on machines without GPU. On a GPU, set
-    `engine.gpu_memory_utilization`."""
+    """KV cache size per replica in GiB, on machines without a GPU. On a GPU, set `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
-    """Number of engines. `[min, max]` scales with the number of ongoing requests; with min 0, an idle model has no
-    replica."""
+    """Number of engines. `[min, max]` autoscales with the number of ongoing requests. With min 0, an idle model scales
+    to zero."""
     target_ongoing_requests: float = Field(default=16, gt=0)
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
     downscale_delay_s: float = Field(default=600, ge=0)
-    """Time in seconds with less load before a replica is removed when `num_replicas` is `[min, max]`."""
+    """Seconds of reduced load before a replica is removed, when `num_replicas` is `[min, max]`."""
     graceful_shutdown_timeout_s: float = Field(default=30, ge=0)
-    """Time in seconds that a replica has to finish its requests before it is stopped or replaced."""
+    """Seconds a replica gets to finish its requests before it's stopped or replaced."""
     num_cpus: int = Field(default=1, ge=1)
-    """CPUs per replica. Without GPU and with several replicas, also the number of compute threads of the engine."""
+    """CPUs per replica. With several replicas and no GPU, also sets the engine's thread count."""
     num_gpus: float | Literal["auto"] = "auto"
     """GPUs per replica, on one node unless `engine.distributed_executor_backend` is `ray`. `auto`: one for each rank of
     the engine (`engine.tensor_parallel_size`, …) if the matching nodes have GPUs or `accelerator_type` is set, else
     0."""
     placement_group_strategy: PlacementStrategy | None = None
-    """With `engine.distributed_executor_backend=ray`: how Ray distributes the ranks of a replica over nodes, as
-    `cluster.placement_strategy` of a training."""
+    """How Ray spreads a replica's ranks across nodes with `engine.distributed_executor_backend=ray`; see
+    `cluster.placement_strategy`."""
     tool_call_parser: str = Field(default="auto", min_length=1)
-    """Parser for tool calls: the name of one of vLLM's parsers, `none`, or `auto`, which selects it by the chat
-    template if that is unambiguous (docs/serving.md)."""
+    """A vLLM tool call parser, `none`, or `auto` to detect it from the chat template when that's unambiguous
+    (docs/serving.md)."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: AbsoluteLocation | None = None
@@ -131,15 +129,15 @@ class ModelArgs(ActorPlacementConfig):
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or runs. Each is served
     under its name."""
     max_loras: int = Field(default=8, ge=1)
-    """Maximum number of LoRA adapters in the memory of an engine. The least recently used one is replaced."""
+    """Maximum number of LoRA adapters an engine keeps in memory. The least recently used is evicted."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
-    """Maximum rank of a LoRA adapter. Default: the highest rank among the adapters that exist at the start, else 64.
-    At least 64 for a folder of runs."""
+    """Maximum LoRA rank. Default: the highest rank among the adapters found at startup, or 64 if there are none. At
+    least 64 for a folder of runs."""
     share_prefix_cache: bool = False
-    """Let all API keys use one prefix cache. This saves time if they send the same system prompt, but a key can then
-    test whether another has sent a text."""
+    """Share one prefix cache across API keys. This is faster when they use the same system prompt, but lets one key
+    probe what another has sent."""
     engine: dict[str, Any] = {}
-    """Further engine and server arguments under vLLM's own names, with underscores, such as `enforce_eager`."""
+    """Extra vLLM engine and server arguments, spelled with underscores, such as `enforce_eager`."""
 
     @field_validator("adapter", "adapters", mode="before")
     @classmethod
@@ -149,9 +147,11 @@ class ModelArgs(ActorPlacementConfig):
     @model_validator(mode="after")
     def check_model(self) -> Self:
         if self.tool_call_parser != "auto" and "tool_call_parser" in self.engine:
-            raise ValueError("tool_call_parser excludes engine.tool_call_parser. Remove one of them")
+            raise ValueError("tool_call_parser can't be combined with engine.tool_call_parser. Remove one of them")
         if self.adapter is not None and self.adapters is not None:
-            raise ValueError("adapter excludes adapters. Move the adapter into that folder, or remove one of them")
+            raise ValueError(
+                "adapter can't be combined with adapters. Move the adapter into that folder, or remove one of them"
+            )
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"num_replicas=[{self.min_replicas}, {self.max_replicas}] must be [min, max]")
         return self
@@ -180,7 +180,7 @@ class ModelArgs(ActorPlacementConfig):
 def _normalize_host(host: str) -> str:
     bracketed = f"[{host}]" if host.count(":") > 1 and not host.startswith("[") else host
     if not re.fullmatch(_HOST_NAME, bracketed, AUTHORITY.flags):
-        raise ValueError(f"{host!r} is not a host. Write a name or an IP address, without scheme, port and wildcards")
+        raise ValueError(f"{host!r} is not a host. Use a name or IP address with no scheme, port or wildcard")
     return host.lower().strip("[]")
 
 
@@ -196,19 +196,19 @@ class ServeArgs(ModelArgs):
     models: list[ModelArgs] = []
     """Several models behind one URL, each with its own engine."""
     gateway: Literal["auto", "always"] = "auto"
-    """Separate process that receives requests and forwards them to the engines. `auto` starts it if it is needed: with
-    several models, or limits that apply to several replicas together."""
+    """Run a separate process that routes requests to the engines. `auto` starts it for multiple models, or for limits
+    shared across replicas."""
     api_key_file: Literal["none"] | AbsolutePath | None = None
-    """File with the API key that clients must send as a bearer token (except for health checks and the chat page), or a
-    YAML list of several keys with their limits. Default: the key in the environment variable VLLM_API_KEY, if set.
-    `none`: no key, also in an upgrade of a server that had one."""
+    """File containing the API key, or a YAML list of keys and their limits. Clients send the key as a bearer token,
+    except for health checks and the chat page. Default: the VLLM_API_KEY environment variable, if set. `none` turns
+    authentication off, even when upgrading a server that had a key."""
     allowed_hosts: HostNames = ()
     """Extra names that a server without an API key accepts in the `Host` header on loopback, such as a reverse proxy's
     name. `localhost`, IP addresses and this machine's name always work."""
     limits: LimitsConfig = LimitsConfig()
-    """Queue, rates, sizes and timeouts of requests. `none`: the defaults, also in an upgrade."""
+    """Queue, rate, size and time limits for requests. `none` restores the defaults, even in an upgrade."""
     access_log: bool = True
-    """Write one JSON line per request, without prompts, to a file next to the log of the replica."""
+    """Log one JSON line per request, without prompts, to a file next to the replica's log."""
     log_prompts: bool = False
     """Include request bodies in the access log."""
 
@@ -223,7 +223,7 @@ class ServeArgs(ModelArgs):
         if not self.model and not self.models:
             raise ValueError("model is missing. Set it in the file or as model=…")
         if self.model and self.models:
-            raise ValueError("model excludes models. Add the model to models")
+            raise ValueError("model can't be combined with models. Add the model to models")
         if self.models and (self.name or self.aliases):
             raise ValueError("name and aliases are for a single model. Set them in the entries of models")
         if nameless := [index for index, entry in enumerate(self.models) if not entry.model]:
@@ -234,7 +234,7 @@ class ServeArgs(ModelArgs):
 
 
 class ServeConfig(ServeArgs):
-    """Configuration of `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
+    """Configuration for `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
 
     Example:
         config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
@@ -244,7 +244,7 @@ class ServeConfig(ServeArgs):
     """Name of the Serve application. Applications with different names and route prefixes run side by side on a
     cluster. `raylm deploy` upgrades the one with this name."""
     route_prefix: str = "/"
-    """Path below which the application responds, such as `/support`. OpenAI clients then use `/support/v1`."""
+    """Path prefix for the application, such as `/support`. OpenAI clients then use `/support/v1`."""
     host: str = Field(default="127.0.0.1", min_length=1)
     """Address to listen on. Set an API key if it is not a loopback address."""
     port: int = Field(default=8000, ge=1, le=65535)
@@ -256,29 +256,29 @@ class ServeConfig(ServeArgs):
     tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
     tls_key_file: AbsolutePath | None = None
-    """Private key (PEM, without passphrase) of the certificate."""
+    """The certificate's private key (PEM, no passphrase)."""
     cluster_address: str | None = None
-    """Address of a running Ray cluster. Default: as for `cluster.address` of a training."""
+    """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
     start_timeout_s: float = Field(default=600.0, gt=0)
-    """Maximum time in seconds until the server responds."""
+    """Seconds to wait for the server to become ready."""
     drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
-    """For `raylm deploy`: names of models and aliases that the running server has, and the new version may lack."""
+    """For `raylm deploy`: model names and aliases that the upgrade may remove."""
     drop_settings: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
-    """For `raylm deploy`: the running server's settings that may return to their defaults, such as `speculation` or
+    """For `raylm deploy`: settings that the upgrade may reset to their defaults, such as `speculation` or
     `engine.seed`."""
 
     @field_validator("app_name")
     @classmethod
     def check_app_name(cls, name: str) -> str:
         if not _APP_NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is not a name. Use letters and digits, with _ . or - between them")
+            raise ValueError(f"{name!r} is not a valid name. Use letters and digits, with _ . or - between them")
         return name
 
     @field_validator("route_prefix")
     @classmethod
     def check_route_prefix(cls, prefix: str) -> str:
         if not _ROUTE_PREFIX.fullmatch(prefix):
-            raise ValueError(f"{prefix!r} is not a prefix. Write / or a path such as /team-a/chat, without a final /")
+            raise ValueError(f"{prefix!r} is not a valid prefix. Use / or a path like /team-a/chat, with no trailing /")
         if prefix.endswith("/v1"):
             raise ValueError("the server adds /v1 to the prefix. Remove it")
         return prefix
@@ -286,7 +286,7 @@ class ServeConfig(ServeArgs):
     @model_validator(mode="after")
     def check_tls(self) -> Self:
         if (self.tls_cert_file is None) != (self.tls_key_file is None):
-            raise ValueError("tls_cert_file needs tls_key_file, and the reverse. Set both")
+            raise ValueError("tls_cert_file needs tls_key_file, and vice versa. Set both")
         if self.tls_cert_file is not None and self.proxy == "haproxy":
             raise ValueError("proxy=haproxy does not support HTTPS. Set proxy=python")
         return self
@@ -295,7 +295,7 @@ class ServeConfig(ServeArgs):
     def check_root_path(self) -> Self:
         engines = [self.engine, *(model.engine for model in self.models)]
         if self.route_prefix != "/" and any(engine.get("root_path") for engine in engines):
-            raise ValueError("route_prefix excludes engine.root_path. Remove one of them")
+            raise ValueError("route_prefix can't be combined with engine.root_path. Remove one of them")
         return self
 
 

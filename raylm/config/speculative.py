@@ -1,4 +1,4 @@
-"""Speculative decoding: the table of methods and the `speculation` section of servers."""
+"""The supported speculative decoding methods and a server's `speculation` section."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, NamedTuple, Self
@@ -39,23 +39,23 @@ SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
 class SpeculationConfig(BaseConfig):
     """Speculative decoding: a cheap method proposes several tokens, and the model checks them in one step.
 
-    The completions have the same distribution as without it.
+    The output distribution is unchanged.
     """
 
     method: str
     """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
     model: Annotated[Location, Field(min_length=1)] | None = None
-    """Draft model or head: hub id, folder, GGUF file or run directory."""
+    """Draft model or head: Hub ID, folder, GGUF file or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
     """Number of tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
     `draft_model`."""
     prompt_lookup_min: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: minimum number of tokens that must match. Default: 2, or prompt_lookup_max if that is less."""
     prompt_lookup_max: Annotated[int, Field(ge=1)] | None = None
-    """`ngram`: maximum number of tokens that are searched for. Default: 4, or prompt_lookup_min if that is more."""
+    """`ngram`: maximum number of tokens to match. Default: 4, or prompt_lookup_min if that is more."""
     off_above: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
-    """Stop speculating while more requests than this are running; null never stops. `auto`: 8 on a CPU, which has no
-    spare compute with more requests, and null on a GPU. `benchmarks/speculation.py` shows when speculation stops
+    """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU, and 8
+    on a CPU, which has no spare compute beyond that. `benchmarks/speculation.py` shows when speculation stops
     helping."""
 
     @field_validator("method")
@@ -70,13 +70,15 @@ class SpeculationConfig(BaseConfig):
     def check_settings(self) -> Self:
         needs_model = self.spec.needs_model
         if needs_model and self.model is None:
-            raise ValueError(f"method={self.method} needs model. Set speculation.model to its folder or hub id")
+            raise ValueError(f"method={self.method} needs model. Set speculation.model to its folder or Hub ID")
         if not needs_model and self.model is not None:
-            raise ValueError(f"method={self.method} excludes model. Remove it, or set method=draft_model")
+            raise ValueError(f"method={self.method} can't be combined with model. Remove it, or set method=draft_model")
         low = self.prompt_lookup_min
         high = self.prompt_lookup_max
         if (low or high) and self.method != "ngram":
-            raise ValueError(f"method={self.method} excludes prompt_lookup_min and prompt_lookup_max. Remove them")
+            raise ValueError(
+                f"method={self.method} can't be combined with prompt_lookup_min or prompt_lookup_max. Remove them"
+            )
         if low and high and low > high:
             raise ValueError(f"prompt_lookup_min={low} is above prompt_lookup_max={high}")
         return self
@@ -98,7 +100,7 @@ class SpeculationConfig(BaseConfig):
         return None if use_gpu else OFF_ABOVE_ON_CPU
 
     def build_speculative_config(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
-        """Returns vLLM's `speculative_config`. draft: hub id or folder of the draft model, if the method needs one."""
+        """Returns vLLM's `speculative_config`. draft: Hub ID or folder of the draft model, if the method needs one."""
         settings: dict[str, Any] = {"method": self.method, "num_speculative_tokens": self.num_tokens}
         if draft is not None:
             settings["model"] = draft

@@ -1,4 +1,4 @@
-"""Configuration of `raylm sweep`, the hyperparameter search: search space, search algorithm, scheduler and budget."""
+"""Configuration for `raylm sweep`, the hyperparameter search: search space, search algorithm, scheduler and budget."""
 
 import os
 from collections.abc import Mapping
@@ -46,12 +46,12 @@ _MAX_DEPTH = 6
 
 
 class TuneObject:
-    """A searcher or scheduler of Ray Tune in place of a section. Files get only its description.
+    """A Ray Tune searcher or scheduler passed instead of a section. Only its description is saved to files.
 
     description: its class and arguments, such as `OptunaSearch(seed=1)`. Objects with the same one are equal.
     instance: the user's object, which is never changed. None if the description was read from a file.
 
-    It is no dataclass, because `model_dump` would convert that to a dict.
+    It isn't a dataclass, because `model_dump` would convert that to a dict.
     """
 
     def __init__(self, description: str, instance: object = None) -> None:
@@ -117,13 +117,13 @@ def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
 
 
 class SearchConfig(BaseConfig):
-    """How the hyperparameters of the next trial are chosen."""
+    """How each trial's hyperparameters are chosen."""
 
     name: Literal["grid", "random", "optuna"] = "random"
     """`grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE, arXiv:1206.2944
     and 2304.11127)."""
     startup_trials: int = Field(default=8, ge=1)
-    """`optuna`: number of random trials before it learns."""
+    """`optuna`: number of random trials to run first."""
 
     @model_validator(mode="after")
     def check_settings(self) -> Self:
@@ -133,13 +133,13 @@ class SearchConfig(BaseConfig):
 
 
 class SchedulerConfig(BaseConfig):
-    """Stops trials while they run, based on the metrics that they report."""
+    """Stops unpromising trials early, based on their metrics."""
 
     name: Literal["none", "asha"] = "none"
     """`asha` (arXiv:1810.05934): at each rung, stops a trial that is not among the best 1/reduction_factor."""
     grace_percent: float = Field(default=1.0, gt=0, lt=100)
-    """Minimum progress of a trial before it can be stopped, in percent of its steps. This is the first rung, and
-    each further rung is at `reduction_factor` times the progress."""
+    """Percentage of its steps that a trial runs before it can be stopped. This is the first rung, and each later rung
+    is `reduction_factor` times as far in."""
     reduction_factor: float = Field(default=3.0, gt=1)
     """After a rung, 1/reduction_factor of the trials continue."""
 
@@ -151,24 +151,24 @@ class SchedulerConfig(BaseConfig):
 
 
 class BudgetConfig(BaseConfig):
-    """Limits for all trials together. The sweep ends when it reaches the first one."""
+    """Limits for the whole sweep, which ends at whichever comes first."""
 
     trials: Annotated[int, Field(ge=1)] | None = None
     """Number of trials. Default for a grid search: all combinations."""
     time_s: Annotated[float, Field(gt=0)] | None = None
-    """Wall time in seconds. The time before a sweep is resumed counts too."""
+    """Wall-clock limit in seconds, including time spent before resuming."""
     tokens: Annotated[int, Field(ge=1)] | None = None
-    """Number of trained tokens."""
+    """Total number of tokens to train on."""
 
 
 class ResourcesConfig(WorkerPlacementConfig):
-    """Resources of one trial. The placement options replace those in `cluster` of the base."""
+    """Resources per trial. Placement options override the base configuration's `cluster` section."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
-    """Number of training workers. Default: `cluster.num_workers` of the base."""
+    """Number of training workers. Default: `cluster.num_workers` from `base`."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
-    """CPUs per worker. Without GPU, also its number of threads. Default: `cluster.cpus_per_worker` of the base, else 1.
-    """
+    """CPUs per worker. Without a GPU, also sets the thread count. Default: `cluster.cpus_per_worker` from `base`, or
+    1."""
     gpus_per_worker: Annotated[float, Field(ge=0)] | None = None
     """GPUs per worker. With a fraction such as 0.5, several trials share a GPU. Default: 1 if the nodes have GPUs."""
 
@@ -182,7 +182,7 @@ class ResourcesConfig(WorkerPlacementConfig):
 
 
 class SweepConfig(BaseConfig):
-    """Configuration of `raylm sweep`.
+    """Configuration for `raylm sweep`.
 
     Example:
         ranks = raylm.DimensionConfig(choice=(8, 16))
@@ -192,15 +192,15 @@ class SweepConfig(BaseConfig):
     base: LocalPath | Annotated[dict[str, Any], AfterValidator(name_objects)]
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
-    """Overrides of the base, by dotted key. On the command line, `key=value` is enough."""
+    """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
     dir: LocalPath = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
     space: Space = Field(min_length=1)
-    """Search space: dotted key of the training configuration -> its values. In a list of alternatives, the first one
-    whose `when` matches is used."""
+    """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
+    `when` matches is used."""
     metric: str | None = None
-    """Metric of metrics.jsonl by which trials are compared. Default: `eval/loss` with `data.eval`, else `train/loss`,
-    which is less reliable because it is the loss of a single step."""
+    """Metric from metrics.jsonl that ranks the trials. Default: `eval/loss` with `data.eval`, otherwise `train/loss`,
+    which is noisier because it comes from a single step."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
     search: Annotated[SearchConfig | TuneObject, _validate_as(SearchConfig), BeforeValidator(_wrap_name_in_section)] = (
@@ -212,13 +212,13 @@ class SweepConfig(BaseConfig):
     budget: BudgetConfig = BudgetConfig()
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Maximum number of trials that run at the same time. `auto`: as many as fit into the cluster."""
+    """Maximum number of trials to run at once. `auto`: as many as fit on the cluster."""
     seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed of the search. The trainings use `run.seed` of the base."""
+    """Seed for the search. Training uses `run.seed` from `base`."""
     keep: Literal["best", "all"] = "best"
-    """Trials whose checkpoints are kept."""
+    """Which trials keep their checkpoints."""
     export_best: bool = True
-    """Export the model of the best checkpoint to `dir`/best/export."""
+    """Export the best checkpoint to `dir`/best/export."""
 
     _add_mode = model_validator(mode="before")(_add_default_mode)
 
@@ -234,7 +234,7 @@ class SweepConfig(BaseConfig):
             return validate(value)
         accepted = _TUNE_CLASSES[str(info.field_name)]
         if tune_classes.isdisjoint(accepted):
-            raise ValueError(f"needs a {' or '.join(accepted)} of Ray Tune, not {type(value).__name__}")
+            raise ValueError(f"needs a Ray Tune {' or '.join(accepted)}, not {type(value).__name__}")
         if type(value).__name__ == "FIFOScheduler":
             return SchedulerConfig()
         return TuneObject(_describe_value(value), value)
@@ -264,7 +264,7 @@ class SweepConfig(BaseConfig):
         base = flatten_overrides(self.base) if isinstance(self.base, dict) else {}
         for key, value in (*base.items(), *self.set.items()):
             if contains_distribution(value):
-                raise ValueError(f"{key}: a distribution of Ray Tune belongs to the search space. Set space.{key}")
+                raise ValueError(f"{key}: a Ray Tune distribution belongs in the search space. Set space.{key}")
         return self
 
     @model_validator(mode="after")
@@ -298,7 +298,7 @@ class SweepConfig(BaseConfig):
 
 
 def qualify_overrides(overrides: Overrides) -> Overrides:
-    """Returns the overrides of a sweep with `set.` before those of training settings, which apply to all trials."""
+    """Returns a sweep's overrides with training settings prefixed by `set.`, so that they apply to all trials."""
     sections = TrainConfig.model_fields.keys() - SweepConfig.model_fields.keys()
 
     def qualify(override: str) -> str:

@@ -1,4 +1,4 @@
-"""The configuration of a training run, and the rules between its sections."""
+"""A training run's configuration, and the checks that span its sections."""
 
 import math
 from typing import Any, Literal, Self
@@ -43,7 +43,7 @@ def get_default_learning_rate(method: str, objective: str) -> float:
 
 
 class TrainConfig(BaseConfig):
-    """Configuration of `raylm train`, for the CLI, the SDK and jobs.
+    """Configuration for `raylm train`, for the CLI, the SDK and jobs.
 
     Example:
         model = raylm.ModelConfig(path="HuggingFaceTB/SmolLM2-135M-Instruct")
@@ -73,7 +73,7 @@ class TrainConfig(BaseConfig):
     @model_validator(mode="before")
     @classmethod
     def add_rollout(cls, values: ValueT) -> ValueT | dict[str, Any]:
-        """`online_distill` needs no settings in section rollout."""
+        """Lets `online_distill` omit the `rollout` section."""
         if not isinstance(values, dict):
             return values
         objective = values.get("objective")
@@ -83,7 +83,7 @@ class TrainConfig(BaseConfig):
 
     @model_validator(mode="after")
     def apply_default_learning_rate(self) -> Self:
-        """The rate stays unset for pydantic, so that overrides of the method select their own default."""
+        """Fills in the default rate without marking it as set, so that overriding the method picks a new default."""
         if not self.has_learning_rate:
             values = {**dict(self.optimizer), "learning_rate": self.default_learning_rate}
             optimizer = OptimizerConfig.model_construct(self.optimizer.model_fields_set, **values)
@@ -110,25 +110,33 @@ class TrainConfig(BaseConfig):
         method = self.training.method
         strategy = self.training.strategy
         if "lora" in given and not self.method.adapter:
-            raise ValueError(f"section lora excludes training.method={method}. Set training.method=lora, or lora=null")
+            raise ValueError(
+                f"the lora section can't be combined with training.method={method}. Set training.method=lora, or "
+                "lora=null"
+            )
         if "lisa" in given and method != "lisa":
-            raise ValueError(f"section lisa excludes training.method={method}. Set training.method=lisa, or lisa=null")
+            raise ValueError(
+                f"the lisa section can't be combined with training.method={method}. Set training.method=lisa, or "
+                "lisa=null"
+            )
         for name in ("fsdp", "deepspeed"):
             if name in given and strategy != name:
                 raise ValueError(
-                    f"section {name} excludes training.strategy={strategy}. Set training.strategy={name}, or "
-                    f"{name}=null"
+                    f"the {name} section can't be combined with training.strategy={strategy}. Set "
+                    f"training.strategy={name}, or {name}=null"
                 )
         return self
 
     @model_validator(mode="after")
     def check_run(self) -> Self:
         if self.run.overwrite and self.training.resume:
-            raise ValueError("run.overwrite excludes training.resume, which needs the old run. Set run.overwrite=false")
+            raise ValueError(
+                "run.overwrite can't be combined with training.resume, which needs the old run. Set run.overwrite=false"
+            )
         if "://" in self.run.dir:
             raise ValueError("run.dir is a URI. Set run.storage_path to the URI, and run.dir to a name")
         if self.rollout and "://" in (self.run.storage_path or ""):
-            raise ValueError("section rollout needs a folder that all nodes share. Set run.storage_path to one")
+            raise ValueError("the rollout section needs a folder that all nodes share. Set run.storage_path to one")
         return self
 
     @model_validator(mode="after")
@@ -137,22 +145,26 @@ class TrainConfig(BaseConfig):
         method = training.method
         if training.freeze and not self.method.freezes:
             raise ValueError(
-                f"training.freeze excludes training.method={method}, which does not train the base weights. Set "
-                "training.method=full or lisa, or remove training.freeze"
+                f"training.freeze can't be combined with training.method={method}, which does not train the base "
+                "weights. Set training.method=full or lisa, or remove training.freeze"
             )
         if method == "lisa" and training.ema_decay:
-            raise ValueError("training.ema_decay excludes training.method=lisa. Set training.ema_decay=null")
+            raise ValueError(
+                "training.ema_decay can't be combined with training.method=lisa. Set training.ema_decay=null"
+            )
         if method == "qlora" and training.compile:
-            raise ValueError("training.compile excludes training.method=qlora. Set training.compile=false")
+            raise ValueError(
+                "training.compile can't be combined with training.method=qlora. Set training.compile=false"
+            )
         if method == "qlora" and self.rollout:
             raise ValueError(
-                "training.method=qlora excludes rollout, whose engines generate with the original weights. Set "
-                "training.method=lora"
+                "training.method=qlora can't be combined with rollout, whose engines generate with the original "
+                "weights. Set training.method=lora"
             )
         if method == "trainable_tokens" and self.objective.name == "reward":
             raise ValueError(
-                "training.method=trainable_tokens excludes objective.name=reward, which trains a score head. Set "
-                "training.method=lora"
+                "training.method=trainable_tokens can't be combined with objective.name=reward, which trains a score "
+                "head. Set training.method=lora"
             )
         return self
 
@@ -160,9 +172,13 @@ class TrainConfig(BaseConfig):
     def check_expert_adapters(self) -> Self:
         lora = self.lora
         if lora.expert_rank and lora.dropout:
-            raise ValueError("lora.expert_rank excludes lora.dropout, a limitation of PEFT. Set lora.dropout=0")
+            raise ValueError(
+                "lora.expert_rank can't be combined with lora.dropout, a limitation of PEFT. Set lora.dropout=0"
+            )
         if lora.expert_rank and lora.use_dora:
-            raise ValueError("lora.expert_rank excludes lora.use_dora, a limitation of PEFT. Set lora.use_dora=false")
+            raise ValueError(
+                "lora.expert_rank can't be combined with lora.use_dora, a limitation of PEFT. Set lora.use_dora=false"
+            )
         if lora.expert_alpha and not (lora.expert_rank or lora.adapter):
             raise ValueError("lora.expert_alpha has no effect without adapters on experts. Set lora.expert_rank=auto")
         return self
@@ -173,25 +189,27 @@ class TrainConfig(BaseConfig):
             return self
         remedy = "Set training.strategy=fsdp and deepspeed=null"
         if self.training.method == "qlora":
-            raise ValueError(f"training.method=qlora excludes training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"training.method=qlora can't be combined with training.strategy=deepspeed. {remedy}")
         if self.training.ema_decay:
-            raise ValueError(f"training.ema_decay excludes training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"training.ema_decay can't be combined with training.strategy=deepspeed. {remedy}")
         if self.training.compile:
-            raise ValueError(f"training.compile excludes training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"training.compile can't be combined with training.strategy=deepspeed. {remedy}")
         if self.training.precision == "fp16":
             raise ValueError(
-                "training.precision=fp16 excludes training.strategy=deepspeed. Set training.precision=bf16 or fp32, "
-                "which also overrides fp16 in a DeepSpeed file"
+                "training.precision=fp16 can't be combined with training.strategy=deepspeed. Set "
+                "training.precision=bf16 or fp32, which also overrides fp16 in a DeepSpeed file"
             )
         return self
 
     @model_validator(mode="after")
     def check_workers(self) -> Self:
         if self.training.precision == "fp16" and self.cluster.use_gpu is False:
-            raise ValueError("training.precision=fp16 excludes cluster.use_gpu=false. Set training.precision=fp32")
+            raise ValueError(
+                "training.precision=fp16 can't be combined with cluster.use_gpu=false. Set training.precision=fp32"
+            )
         if self.training.strategy == "single" and self.cluster.max_workers > 1:
             raise ValueError(
-                f"training.strategy=single excludes cluster.num_workers={self.cluster.max_workers}. Set "
+                f"training.strategy=single can't be combined with cluster.num_workers={self.cluster.max_workers}. Set "
                 "training.strategy=auto, or cluster.num_workers=1"
             )
         self._check_worker_groups("fsdp.shard_size", self.fsdp.shard_size or 1)
@@ -217,11 +235,13 @@ class TrainConfig(BaseConfig):
         if self.model.attention != "segments":
             raise ValueError(f"{setting} needs model.attention=segments. Add that setting")
         if self.training.compile:
-            raise ValueError(f"{setting} excludes training.compile. Set training.compile=false")
+            raise ValueError(f"{setting} can't be combined with training.compile. Set training.compile=false")
         if self.loss.neftune_alpha:
-            raise ValueError(f"{setting} excludes loss.neftune_alpha. Set loss.neftune_alpha=0")
+            raise ValueError(f"{setting} can't be combined with loss.neftune_alpha. Set loss.neftune_alpha=0")
         if self.loss.router_aux_loss_coef:
-            raise ValueError(f"loss.router_aux_loss_coef excludes {setting}. Set loss.router_aux_loss_coef=0")
+            raise ValueError(
+                f"loss.router_aux_loss_coef can't be combined with {setting}. Set loss.router_aux_loss_coef=0"
+            )
         return self
 
     @model_validator(mode="after")
@@ -229,8 +249,9 @@ class TrainConfig(BaseConfig):
         rope = self.model.rope
         if rope and rope.type == "dynamic" and (self.data.packing or self.training.micro_batch_size > 1):
             raise ValueError(
-                "model.rope.type=dynamic excludes data.packing and larger micro-batches: its frequencies depend on a "
-                "batch's longest sequence. Set data.packing=false and training.micro_batch_size=1, or use yarn"
+                "model.rope.type=dynamic can't be combined with data.packing or larger micro-batches: its frequencies "
+                "depend on a batch's longest sequence. Set data.packing=false and training.micro_batch_size=1, or use "
+                "yarn"
             )
         return self
 
@@ -254,26 +275,31 @@ class TrainConfig(BaseConfig):
         objective = self.objective
         name = objective.name
         if objective.function and self.loss.label_smoothing:
-            raise ValueError("objective.function excludes loss.label_smoothing. Set loss.label_smoothing=0")
+            raise ValueError(
+                "objective.function can't be combined with loss.label_smoothing. Set loss.label_smoothing=0"
+            )
         if objective.function and self.optimizer.name == "sophia":
-            raise ValueError("objective.function excludes optimizer.name=sophia. Set optimizer.name=adamw")
+            raise ValueError(
+                "objective.function can't be combined with optimizer.name=sophia. Set optimizer.name=adamw"
+            )
         if objective.spec.row_kind != SUPERVISED and (self.loss != LossConfig() or self.data.loss_on == "all"):
-            raise ValueError(f"section loss and data.loss_on=all are for objective.name=sft, not {name}. Remove them")
+            raise ValueError(
+                f"the loss section and data.loss_on=all are for objective.name=sft, not {name}. Remove them"
+            )
         if objective.spec.row_kind in (PAIRS, LABELED) and self.data.truncation == "keep_end":
             raise ValueError(
-                f"data.truncation=keep_end excludes objective.name={name}: both sides need the same prompt. Set "
-                "data.truncation=drop or keep_start"
+                f"data.truncation=keep_end can't be combined with objective.name={name}: both sides need the same "
+                "prompt. Set data.truncation=drop or keep_start"
             )
         if objective.is_online and not self.rollout:
             raise ValueError(f"objective.name={name} needs rewards. Set rollout.rewards=file.py:function")
         if objective.distills and not objective.teacher:
             raise ValueError(
-                f"objective.name={name} needs the model to learn from. Set objective.teacher to a larger model of the "
-                "same family"
+                f"objective.name={name} needs a teacher. Set objective.teacher to a larger model from the same family"
             )
         if objective.teacher and objective.policy_gradient and objective.policy_gradient.kl_weight == 0:
             raise ValueError(
-                "objective.teacher is the model of the KL term, which objective.kl_weight=0 disables. Set "
+                "objective.teacher is the reference model for the KL term, which objective.kl_weight=0 disables. Set "
                 "objective.kl_weight, or objective.name=online_distill"
             )
         return self
@@ -286,25 +312,27 @@ class TrainConfig(BaseConfig):
         name = self.objective.name
         needs_rewards = name != "online_distill" or self.data.has_evaluation
         if needs_rewards and not (rollout.rewards or rollout.is_multi_turn):
-            raise ValueError("section rollout needs rewards to train or evaluate. Set rollout.rewards=file.py:function")
+            raise ValueError(
+                "the rollout section needs rewards to train or evaluate. Set rollout.rewards=file.py:function"
+            )
         if rollout.agent and rollout.environment:
-            raise ValueError("rollout.agent and rollout.environment exclude each other. Remove one")
+            raise ValueError("rollout.agent can't be combined with rollout.environment. Remove one")
         if rollout.is_multi_turn:
             self._check_timeout("rollout.timeout_s", rollout.timeout_s)
         if rollout.rewards:
             self._check_timeout("rollout.reward_timeout_s", rollout.reward_timeout_s)
         if rollout.num_generations == 1 and self.objective.is_online and not self.objective.distills:
             raise ValueError(
-                f"objective.name={name} compares the rollouts of a prompt. Set rollout.num_generations=2 or more"
+                f"objective.name={name} compares several rollouts per prompt. Set rollout.num_generations=2 or more"
             )
         if not self.objective.is_online and not self.data.eval:
             raise ValueError(
-                f"with objective.name={name}, section rollout measures the reward of completions for data.eval. Set "
+                f"with objective.name={name}, the rollout section only scores completions for data.eval. Set "
                 "data.eval, or objective.name=grpo to train on rollouts"
             )
         if rollout.max_tokens >= self.data.max_seq_len:
             raise ValueError(
-                f"rollout.max_tokens={rollout.max_tokens} leaves no space for prompts: data.max_seq_len="
+                f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: data.max_seq_len="
                 f"{self.data.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
             )
         return self
@@ -353,7 +381,7 @@ class TrainConfig(BaseConfig):
 
     @property
     def exports_best(self) -> bool:
-        """Whether the weights of the best evaluation are exported, not those of the last step."""
+        """Whether to export the best checkpoint rather than the last."""
         if self.export.which == "auto":
             return self.training.early_stopping_patience is not None
         return self.export.which == "best"

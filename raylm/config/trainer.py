@@ -1,5 +1,5 @@
-"""The sections `training`, `optimizer`, `loss`, `schedule`, `checkpoint` and `export`, and those of methods and
-strategies."""
+"""The `training`, `optimizer`, `loss`, `schedule`, `checkpoint` and `export` sections, plus the method and strategy
+sections."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -50,77 +50,76 @@ def _check_one_interval(config: BaseConfig, *names: str) -> None:
     """Raises ValueError if more than one of these settings is used."""
     used = [name for name in names if getattr(config, name) is not None]
     if len(used) > 1:
-        raise ValueError(f"{used[1]} excludes {used[0]}. Remove one of them, or set {used[0]}=null")
+        raise ValueError(f"{used[1]} can't be combined with {used[0]}. Remove one of them, or set {used[0]}=null")
 
 
 class TrainerConfig(BaseConfig):
-    """Method, strategy, batch size and length of a training."""
+    """A training run's method, strategy, batch size and length."""
 
     method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "full"
-    """`full`: all weights (full fine-tuning). `lora`: low-rank adapters (section `lora`). `qlora`: LoRA over decoder
-    blocks that are quantized to 4 bits. `lisa`: a few decoder blocks at a time (section `lisa`). `trainable_tokens`:
-    only the tokens that `raylm vocab extend` added to the embedding and the output layer."""
+    """What to train. `full`: all weights (full fine-tuning). `lora`: low-rank adapters (see the `lora` section).
+    `qlora`: LoRA on decoder blocks quantized to 4 bits. `lisa`: a few decoder blocks at a time (see the `lisa`
+    section). `trainable_tokens`: only the input and output embeddings of tokens added by `raylm vocab extend`."""
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
-    """How ranks share the work. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed` shard weights,
-    gradients and optimizer state among the ranks (sections `fsdp` and `deepspeed`)."""
+    """How training is distributed across ranks. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed`
+    shard weights, gradients and optimizer state, and each has its own section."""
     num_epochs: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
     """Number of passes over the data. `auto`: 1 for a large dataset and up to 5 for a small one (docs/training.md).
     `null`, the default for objectives other than `sft`: 1. With `max_steps`, both repeat the data as needed."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Number of optimizer steps. If `num_epochs` is a number too, the run ends at whichever comes first."""
     global_batch_size: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Packed sequences per optimizer step, over all ranks. It determines the number of gradient accumulation steps.
-    `auto`: 8 for a large dataset, and smaller steps for a small one (docs/training.md). Objectives other than `sft`
-    default to 8."""
+    """Packed sequences per optimizer step, across all ranks. Gradient accumulation is derived from it. `auto`: 8 for a
+    large dataset and less for a small one (docs/training.md). Objectives other than `sft` default to 8."""
     micro_batch_size: int = Field(default=1, ge=1)
-    """Maximum size of a rank's forward pass, in packed sequences. A shared prefix counts once (docs/training.md)."""
+    """Maximum packed sequences per forward pass on each rank. A shared prefix counts once (docs/training.md)."""
     sequence_parallel_size: int = Field(default=1, ge=1)
-    """Number of ranks that split the tokens of each packed sequence among them, for long sequences
-    (docs/long-context.md). Must divide `cluster.num_workers`. Needs `model.attention=segments`."""
+    """Split each packed sequence across this many ranks, for long contexts (docs/long-context.md). Must divide
+    `cluster.num_workers`. Requires `model.attention=segments`."""
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
     with `deepspeed`) and fp32 on CPUs."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
-    """Recompute activations in the backward pass, which takes less memory and about a third more time. A number n
-    applies it to every n-th decoder block only, starting with the first. `offload`: the inputs of the blocks also wait
-    in host memory. `auto`: on with GPUs if the model supports it, off on CPUs. `raylm plan` recommends a value. Results
-    are the same with all values."""
+    """Save memory by recomputing activations in the backward pass, which takes about a third longer. A number n
+    checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.
+    `auto`: on for GPUs if the model supports it, off for CPUs. `raylm plan` recommends a value. Results are the same
+    either way."""
     freeze: tuple[str, ...] = ()
-    """Parameters that are not trained: patterns for parts of their names, such as `embed_tokens` or `layers.0`. `*`
-    matches any text: `norm` is the final norm, `*norm` are all. A pattern that matches no name is an error. For `full`
-    and `lisa`."""
+    """Parameters to freeze with `full` or `lisa`, as patterns for parts of their names, such as `embed_tokens` or
+    `layers.0`. `*` is a wildcard: `norm` matches the final norm, and `*norm` matches every norm. A pattern that matches
+    nothing is an error."""
     vision_tower: bool = False
-    """Train the vision tower of a vision-language model too. With LoRA, also the projector, which other methods always
-    train."""
+    """Also train a vision-language model's vision tower. With LoRA, this includes the projector, which other methods
+    always train."""
     ema_decay: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Decay of an exponential moving average (EMA) of the weights, such as 0.999. It is smaller in the first steps.
-    Evaluation and export use the average. Not available with `lisa` and `deepspeed`."""
+    """Decay for an exponential moving average (EMA) of the weights, such as 0.999. It ramps up over the first steps.
+    Evaluation and export use the average. Not available with `lisa` or `deepspeed`."""
     compile: bool = False
-    """Compile each decoder block with torch.compile. The first step takes minutes, later ones are faster. Needs a C++
-    compiler on CPUs. Not available with `deepspeed` and `qlora`."""
+    """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
+    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`."""
     check_gradients: bool | Literal["auto"] = "auto"
-    """Before the first step, compare the gradients of a short row with those of eager attention and plain
-    cross-entropy (docs/training.md). `auto`: on GPUs, but not on CPUs. May change when a run resumes."""
+    """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
+    (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
     resume: Location | None = None
-    """Checkpoint to continue from: a path, or `auto` for the newest complete one in `run.dir`."""
+    """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `run.dir`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
     """Steps between evaluations. Default: only at the end. Needs `data.eval`."""
     evals_per_epoch: Annotated[int, Field(ge=1)] | None = None
-    """Evaluations per epoch, in place of `eval_interval_steps`. The last one is at the end of the epoch."""
+    """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch."""
     eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
-    """Minutes of training between evaluations, in place of `eval_interval_steps`."""
+    """Minutes of training between evaluations, instead of `eval_interval_steps`."""
     eval_on_start: bool = False
-    """Also evaluate before step 1, which gives the loss of the base model. Needs `data.eval`."""
+    """Also evaluate before step 1 to get the base model's loss. Needs `data.eval`."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
-    """Stop after this many evaluations without a lower loss. Needs `training.eval_interval_steps` or
+    """Stop after this many evaluations without improvement. Needs `training.eval_interval_steps` or
     `training.evals_per_epoch`."""
     max_time_s: Annotated[float, Field(gt=0)] | None = None
-    """Stop after this many seconds, with a checkpoint and an export. The time starts with the call and includes reading
-    the data."""
+    """Stop after this many seconds, then checkpoint and export. The clock starts at launch, so it includes data
+    loading."""
     callbacks: tuple[CodeLocation, ...] = ()
-    """Your own callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, also the
-    classes themselves, or their objects."""
+    """Custom callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, you can pass
+    classes or instances directly."""
 
     @property
     def sequences_per_step(self) -> int:
@@ -165,7 +164,7 @@ class OptimizerConfig(BaseConfig):
     """The optimizer and its learning rate (docs/optimizers.md)."""
 
     name: str = "adamw"
-    """Name of the optimizer; `raylm optim list` prints all."""
+    """Optimizer to use. Run `raylm optim list` to see them all."""
     learning_rate: float = Field(default=BASE_LEARNING_RATE, gt=0)
     """Peak learning rate. The default depends on `training.method`: 2e-4 for `lora` and `qlora`, and 1e-3 for
     `trainable_tokens`, except with preference and online objectives (docs/training.md). A resumed run keeps its rate
@@ -175,54 +174,52 @@ class OptimizerConfig(BaseConfig):
     decay_embeddings: bool = True
     """Apply weight decay to embeddings too, and to an output layer that shares their weights."""
     max_grad_norm: float = Field(default=1.0, gt=0)
-    """Maximum global norm of the gradient; larger gradients are clipped."""
+    """Clip gradients to this global norm."""
     learning_rates: dict[str, Annotated[float, Field(ge=0)]] = {}
     """Peak learning rates for parameters whose name matches a pattern, such as `{"embed_tokens": 1e-6}`, as in
     `training.freeze`. The first matching pattern applies. 0 freezes the parameter."""
     options: dict[str, float | bool | str | tuple[float, ...]] = {}
-    """Further arguments of the optimizer, under its own names, such as `betas` or `eps`. `raylm optim list --json`
-    prints the defaults."""
+    """Extra optimizer arguments, such as `betas` or `eps`. `raylm optim list --json` prints the defaults."""
 
 
 class LossConfig(BaseConfig):
-    """Additional terms of the training loss. They do not apply to evaluation."""
+    """Extra terms for the training loss. They don't apply to evaluation."""
 
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     """Fraction of each target that is distributed evenly over the vocabulary (arXiv:1512.00567)."""
     neftune_alpha: float = Field(default=0.0, ge=0)
-    """NEFTune (arXiv:2310.05914): adds uniform noise of up to alpha / sqrt(tokens of the sequence x hidden size) to the
+    """NEFTune (arXiv:2310.05914): adds uniform noise of up to alpha / sqrt(sequence length x hidden size) to the
     embeddings."""
     router_aux_loss_coef: float = Field(default=0.0, ge=0)
-    """Weight of the load-balancing loss of a mixture-of-experts model (arXiv:2101.03961), such as 0.001. It is computed
-    for each sequence and layer, and logged as `train/router_aux_loss`. The value in the model's config.json is not
-    used."""
+    """Weight of the mixture-of-experts load-balancing loss (arXiv:2101.03961), such as 0.001. It's computed per
+    sequence and layer, and logged as `train/router_aux_loss`. The value in the model's config.json is ignored."""
 
 
 class ScheduleConfig(BaseConfig):
     """Learning rate schedule."""
 
     name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
-    """Shape after the warm-up. `wsd` is constant and decays linearly at the end. `inverse_sqrt` decays with
-    sqrt(warm-up steps / step), so it needs a warm-up."""
+    """Learning rate schedule after warmup. `wsd` stays constant, then decays linearly at the end. `inverse_sqrt` decays
+    as sqrt(warmup steps / step), so it requires warmup."""
     warmup_steps: int = Field(default=0, ge=0)
-    """Steps in which the learning rate rises from 0."""
+    """Number of steps to ramp the learning rate up from 0."""
     warmup_ratio: float = Field(default=0.0, ge=0, lt=1)
-    """Warm-up as a fraction of the steps of the run, such as 0.1, in place of `warmup_steps`."""
+    """Warmup as a fraction of total steps, such as 0.1, instead of `warmup_steps`."""
     warmup_type: Literal["linear", "log"] = "linear"
-    """Shape of the warm-up. `log` rises with log(step) / log(warm-up steps), the default of DeepSpeed's schedulers."""
+    """Warmup curve. `log` follows log(step) / log(warmup steps), the default in DeepSpeed's schedulers."""
     min_ratio: float = Field(default=0.0, ge=0, le=1)
     """Final learning rate as a fraction of the peak. `inverse_sqrt` never goes below it."""
     power: float = Field(default=1.0, gt=0)
     """`polynomial`: exponent."""
     decay_ratio: float = Field(default=0.1, gt=0, le=1)
-    """`wsd`: fraction of the steps after the warm-up in which the learning rate decays."""
+    """`wsd`: fraction of the post-warmup steps spent decaying."""
 
     @model_validator(mode="after")
     def check_warmup(self) -> Self:
         if self.warmup_ratio and self.warmup_steps:
-            raise ValueError("warmup_ratio excludes warmup_steps. Remove one of them, or set it to 0")
+            raise ValueError("warmup_ratio can't be combined with warmup_steps. Remove one of them, or set it to 0")
         if self.name == "inverse_sqrt" and not (self.warmup_ratio or self.warmup_steps):
-            raise ValueError("name=inverse_sqrt needs a warm-up as its time scale. Set schedule.warmup_ratio")
+            raise ValueError("name=inverse_sqrt needs warmup to set its time scale. Set schedule.warmup_ratio")
         return self
 
 
@@ -230,84 +227,86 @@ class LoraConfig(BaseConfig):
     """Low-rank adapters (arXiv:2106.09685), implemented by PEFT. Used if `training.method` is `lora` or `qlora`."""
 
     adapter: Location | None = None
-    """Folder of an adapter to continue from, saved by raylm or PEFT. It determines all other settings of this section
-    except `dropout`."""
+    """Folder of a raylm or PEFT adapter to continue training. It determines every other LoRA setting except
+    `dropout`."""
     rank: int = Field(default=16, ge=1)
-    """Rank of the adapters."""
+    """LoRA rank (r). Higher ranks train more parameters."""
     alpha: float = Field(default=32.0, gt=0)
-    """Scale of the adapters: their output is multiplied by alpha / rank."""
+    """LoRA alpha. The adapters' output is scaled by alpha / rank."""
     dropout: float = Field(default=0.0, ge=0, lt=1)
-    """Dropout on the input of the adapters. Only for `objective.name=sft`; the others train without dropout."""
+    """Dropout on the adapters' input. Only for `objective.name=sft`; other objectives train without dropout."""
     target_modules: Literal["all-linear"] | tuple[str, ...] = "all-linear"
-    """Names of the linear modules that get an adapter. `all-linear`: all except the output layer and routers. In
-    most mixture-of-experts models, it includes feed-forward layers only with `expert_rank`."""
+    """Linear modules to add adapters to. `all-linear`: all but the output layer and routers. In most mixture-of-experts
+    models, feed-forward layers also need `expert_rank`."""
     expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
-    """Rank of the adapters of each expert in a mixture-of-experts model. 0: experts are not trained. `auto`: `rank`
-    divided by the number of experts per token. Servers then need the exported model instead of the adapter."""
+    """LoRA rank for each expert in a mixture-of-experts model. 0 leaves experts frozen. `auto`: `rank` divided by the
+    number of experts per token. If you train experts, serve the exported model instead of the adapter."""
     expert_alpha: float | None = Field(default=None, gt=0)
-    """`alpha` of the adapters of experts. Default: the value that gives them the scale of the other adapters."""
+    """LoRA alpha for experts. By default, they get the same scale as the other adapters."""
     use_rslora: bool = False
     """Scale by alpha / sqrt(rank) instead of alpha / rank (rank-stabilized LoRA, arXiv:2312.03732)."""
     use_dora: bool = False
     """Train magnitude and direction of the weights separately (DoRA, arXiv:2402.09353)."""
     rank_pattern: dict[str, Annotated[int, Field(ge=1)]] = {}
-    """Ranks for modules whose name ends with a match of a pattern, such as `{"mlp.down_proj": 32}`."""
+    """Per-module ranks, such as `{"mlp.down_proj": 32}`. Patterns match the end of a module's name."""
     alpha_pattern: dict[str, Annotated[float, Field(gt=0)]] = {}
-    """Values of alpha by pattern, as for `rank_pattern`."""
+    """Per-module alphas, matched like `rank_pattern`."""
     modules_to_save: tuple[str, ...] = ()
-    """Modules that are fully trained and saved with the adapters, such as `norm`."""
+    """Modules to train in full and save with the adapter, such as `norm`."""
     trainable_tokens: bool = True
-    """Also train and save the embeddings of the tokens that `raylm vocab extend` added to the model. If false, the new
-    tokens are not learned."""
+    """Also train and save the embeddings of tokens added by `raylm vocab extend`. If false, the model won't learn
+    them."""
     trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()
-    """Ids of further tokens whose input and output embeddings are trained, such as an end token that a
-    base model has not learned. vLLM can then serve the exported model, but not the adapter."""
+    """IDs of other tokens whose input and output embeddings to train, such as an end token the base model never
+    learned. vLLM can then serve the exported model, but not the adapter."""
 
 
 class LisaConfig(BaseConfig):
     """Layerwise importance sampling (arXiv:2403.17919), with any optimizer. Used if `training.method` is `lisa`."""
 
     num_active_layers: int = Field(default=2, ge=1)
-    """Number of decoder blocks that are trained at a time."""
+    """Number of decoder blocks to train at a time."""
     interval_steps: int = Field(default=20, ge=1)
-    """Optimizer steps after which new blocks are selected."""
+    """Pick new blocks every N optimizer steps."""
 
 
 class FsdpConfig(BaseConfig):
     """Sharding with PyTorch FSDP2. Used if `training.strategy` is `fsdp`."""
 
     reshard_after_forward: bool = True
-    """Release the gathered weights of a block after its forward pass, and gather them again for the backward pass. If
-    false, they stay in memory: less communication, more memory (ZeRO-2)."""
+    """Free a block's gathered weights after its forward pass and gather them again for the backward pass. Set it to
+    false to use more memory but less communication (ZeRO-2)."""
     shard_size: int | None = Field(default=None, ge=2)
-    """Number of ranks that shard one copy of the model (HSDP), such as the GPUs of a node. Only gradients are exchanged
-    between these groups, once per step. Must divide `cluster.num_workers`. Default: all ranks."""
+    """Number of ranks to shard each model copy across (HSDP), such as the GPUs in one node. Groups only exchange
+    gradients, once per step. Must divide `cluster.num_workers`. Default: all ranks."""
     cpu_offload: bool = False
-    """Keep weights, gradients and optimizer state in host memory. The GPU holds only the block that is being computed.
-    """
+    """Keep weights, gradients and optimizer state in host memory. The GPU holds only the current block."""
 
 
 class DeepspeedConfig(BaseConfig):
     """ZeRO (arXiv:1910.02054), implemented by DeepSpeed. Used if `training.strategy` is `deepspeed`."""
 
     stage: int = Field(default=3, ge=0, le=3)
-    """What is sharded among the ranks: 0 nothing (the same as `ddp`), 1 optimizer state, 2 also gradients, 3 also
-    weights."""
+    """ZeRO stage. 0 shards nothing (same as `ddp`), 1 shards optimizer state, 2 adds gradients, and 3 adds weights."""
     offload_optimizer: bool = False
     """Keep the optimizer state in host memory and update the weights there (stages 1 to 3)."""
     offload_param: bool = False
     """Keep the sharded weights in host memory (stage 3)."""
     config: LocalPath | dict[str, Any] | None = None
-    """Your own DeepSpeed configuration: path of a JSON file, or its content. It selects
-    `training.strategy=deepspeed`. It supplies ZeRO tuning, and the stage, offloading and precision unless you set
-    them. Batch sizes, the optimizer and the schedule come from raylm's settings (docs/training.md)."""
+    """Your own DeepSpeed configuration, as a JSON file path or inline. Implies `training.strategy=deepspeed`. It
+    supplies ZeRO tuning, plus the stage, offloading and precision unless you set them. Batch sizes, the optimizer and
+    the schedule come from raylm's settings (docs/training.md)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:
         if self.offload_param and self.stage != 3:
-            raise ValueError(f"offload_param=true excludes stage={self.stage}. Set deepspeed.stage=3, or remove it")
+            raise ValueError(
+                f"offload_param=true can't be combined with stage={self.stage}. Set deepspeed.stage=3, or remove it"
+            )
         if self.offload_optimizer and self.stage == 0:
-            raise ValueError("offload_optimizer=true excludes stage=0. Set deepspeed.stage=1 or higher, or remove it")
+            raise ValueError(
+                "offload_optimizer=true can't be combined with stage=0. Set deepspeed.stage=1 or higher, or remove it"
+            )
         return self
 
 
@@ -315,23 +314,23 @@ class CheckpointConfig(BaseConfig):
     """Checkpoints for resuming a run."""
 
     interval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Steps between checkpoints; a run also ends with one. Without any of the three intervals: every 500 steps, and at
-    least every 30 minutes."""
+    """Steps between checkpoints. A final checkpoint is also saved. If no interval is set: every 500 steps, and at least
+    every 30 minutes."""
     saves_per_epoch: Annotated[int, Field(ge=1)] | None = None
-    """Checkpoints per epoch, in place of `interval_steps`. The last one is at the end of the epoch."""
+    """Checkpoints per epoch, instead of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None
-    """Minutes of training between checkpoints, in place of `interval_steps`."""
+    """Minutes of training between checkpoints, instead of `interval_steps`."""
     keep_last: int = Field(default=2, ge=1)
-    """Number of newest checkpoints to keep."""
+    """Number of recent checkpoints to keep."""
     keep_best: bool = True
-    """Also keep the best checkpoint, see `metric`."""
+    """Also keep the best checkpoint according to `metric`."""
     metric: str = "eval/loss"
     """Metric that selects the best checkpoint, such as `eval/piqa/accuracy`. Early stopping and `export.which=best` use
     it too."""
     mode: Literal["min", "max"] | None = None
     """Whether a lower or a higher value is better. Default: `max` for accuracies and rewards, otherwise `min`."""
     asynchronous: bool = True
-    """Write checkpoints while training continues. Needs host memory for a copy of the state of each rank."""
+    """Write checkpoints in the background. Needs enough host memory for a copy of each rank's state."""
 
     @model_validator(mode="after")
     def check_intervals(self) -> Self:
@@ -349,7 +348,7 @@ class CheckpointConfig(BaseConfig):
         return (self.mode or infer_metric_mode(self.metric)) == "max"
 
     def compute_score(self, metrics: Mapping[str, float]) -> float | None:
-        """Returns the value of `metric`, with the opposite sign if a higher value is better. None if it is missing."""
+        """Returns `metric`, negated if higher is better, or None if it's missing."""
         value = metrics.get(self.metric)
         return -value if value is not None and self.is_maximized else value
 
@@ -358,11 +357,11 @@ class ExportConfig(BaseConfig):
     """The exported model folder."""
 
     enabled: bool = True
-    """Write the model to `run.dir`/export when the training ends."""
+    """Write the model to `run.dir`/export when training ends."""
     which: Literal["auto", "last", "best"] = "auto"
     """Weights to export: `last` (after the last step) or `best` (see `checkpoint.metric`). `auto`: `best` with
     `training.early_stopping_patience`, else `last`."""
     dtype: ExportDtype = "auto"
-    """Data type of the exported weights. `auto`: that of the base model, or the smallest wider one (fp16, fp32) if that
-    would keep less than 90 % of the training's change. fp32 for reward models. Single tensors that a 16-bit
-    base model stores in fp32, such as the biases of routers, always stay fp32."""
+    """Data type of the exported weights. `auto` uses the base model's type, or the smallest wider one (fp16, fp32) if
+    rounding would keep less than 90% of the fine-tuning update. Reward models use fp32. Tensors that a 16-bit base
+    model stores in fp32, such as router biases, always stay fp32."""

@@ -1,4 +1,4 @@
-"""Configuration of `raylm vocab extend`."""
+"""Configuration for `raylm vocab extend`."""
 
 from typing import Annotated, Self
 
@@ -10,26 +10,26 @@ from raylm.config.shared import ModelConfig
 
 
 class VocabularyConfig(BaseConfig):
-    """Configuration of `raylm vocab extend`, which adds tokens to a tokenizer and its model.
+    """Configuration for `raylm vocab extend`, which adds tokens to a tokenizer and its model.
 
     Example:
         config = raylm.VocabularyConfig(model="openai-community/gpt2", tokens=("raylm",), output="extended")
     """
 
     model: Location = Field(min_length=1)
-    """Model to extend: hub id, folder or GGUF file."""
+    """Model to extend: Hub ID, folder or GGUF file."""
     output: LocalPath = Field(min_length=1)
-    """Folder for the extended model. It must not exist, or be empty."""
+    """Folder for the extended model. It must be new or empty."""
     revision: str | None = None
-    """Branch, tag or commit on the hub."""
+    """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
     corpus: Sources = ()
-    """Datasets from which new tokens are learned, in the form of `data.train`."""
+    """Datasets to learn new tokens from, specified like `data.train`."""
     size: Annotated[int, Field(ge=1)] | None = None
     """Number of tokens to learn from `corpus`."""
     min_frequency: int = Field(default=5, ge=1)
-    """Minimum number of tokens that a learned token must save in `corpus`."""
+    """Learn a token only if it shortens `corpus` by at least this many tokens."""
     tokens: tuple[str, ...] = ()
     """Strings that become one token each, wherever they occur."""
     special: tuple[str, ...] = ()
@@ -44,7 +44,7 @@ class VocabularyConfig(BaseConfig):
     @model_validator(mode="after")
     def check_corpus(self) -> Self:
         if bool(self.corpus) != (self.size is not None):
-            raise ValueError("corpus needs size, and the reverse. Set both, or neither")
+            raise ValueError("corpus needs size, and vice versa. Set both, or neither")
         return self
 
     @model_validator(mode="after")
@@ -55,7 +55,7 @@ class VocabularyConfig(BaseConfig):
             raise ValueError(f"token {duplicate!r} is listed twice")
         blank = next((token for token in named if not token or token != token.strip()), None)
         if blank is not None:
-            raise ValueError(f"token {blank!r} is empty, or begins or ends with white space")
+            raise ValueError(f"token {blank!r} is empty, or begins or ends with whitespace")
         return self
 
     @property

@@ -1,5 +1,5 @@
-"""The components of all web pages: report.html, the chat page of a server, and `raylm ui`.
+"""Components shared by report.html, a server's chat page and the web UI.
 
-There is no build step. Jinja renders the HTML and escapes all text. A page contains its style sheet and its scripts,
-and its content security policy allows nothing else.
+There's no build step. Jinja renders the HTML and escapes all text. Each page inlines its styles and scripts, and its
+content security policy blocks everything else.
 """

@@ -80,7 +80,7 @@ class Curves extends HTMLElement {
     try {
       const [json] = await Promise.all([this.dataset.panels ?? this.#fetch(request.signal), loadPlotly()])
       if (request.signal.aborted) return
-      status.replaceChildren(json === "[]" ? "No step has been logged yet." : "")
+      status.replaceChildren(json === "[]" ? "No steps logged yet." : "")
       if (json === this.#sentJson) return
       this.#sentJson = json
       this.#panels = JSON.parse(json)

@@ -1,4 +1,4 @@
-"""The data of charts, which charts.js draws with Plotly."""
+"""Prepares chart data for charts.js to draw with Plotly."""
 
 import math
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 MAX_POINTS = 1500
-"""Maximum number of points of a line. A chart is at most about half as many pixels wide."""
+"""Maximum points per line, about two per pixel in the widest chart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class ChartLine:
 
 
 def thin_line(steps: np.ndarray, values: np.ndarray, max_points: int = MAX_POINTS) -> ChartLine:
-    """Returns at most `max_points` of the points, without losing a spike.
+    """Downsamples a line to at most `max_points` without losing spikes.
 
     Each group of neighboring points keeps its minimum, its maximum, and its first value that is not finite. The first
     and the last point stay too. steps: (n,) int64, ascending. values: (n,) float64.

@@ -54,7 +54,7 @@ class ChatPanel extends HTMLElement {
       this.#setChoices({models: data, second_models: data})
       problem.replaceChildren()
     } catch (error) {
-      showError(problem, error.status === 401 ? Error("Enter a valid API key of this server.") : error)
+      showError(problem, error.status === 401 ? Error("Enter a valid API key for this server.") : error)
     }
   }
 
@@ -249,7 +249,7 @@ class ChatResponse {
   async receive(request, signal) {
     try {
       const finishReason = await this.#stream(request, signal)
-      if (finishReason === "length") this.#addNote("Cut off: the response has reached max tokens or the end of the context.")
+      if (finishReason === "length") this.#addNote("Cut off: the response hit max tokens or the context limit.")
       else if (!this.#content.data) this.#addNote("The response is empty.")
     } catch (error) {
       if (signal.aborted) this.#addNote("Stopped.")
@@ -272,7 +272,7 @@ class ChatResponse {
         this.#details.hidden = !this.#thinking.data
       })
     }
-    if (!finishReason) throw Error("The connection was closed before the end of the response.")
+    if (!finishReason) throw Error("The connection closed before the response finished.")
     return finishReason
   }
 

@@ -35,7 +35,7 @@ async function call(path, {json, ...options} = {}) {
 // Returns a response as a fragment. Nothing else parses HTML, and the server sends only its templates as text/html.
 async function fetchFragment(path, options) {
   const response = await call(path, options)
-  if (!response.headers.get("content-type")?.startsWith("text/html")) throw new Error("There is no such page.")
+  if (!response.headers.get("content-type")?.startsWith("text/html")) throw new Error("Page not found.")
   return create("template", {innerHTML: await response.text()}).content
 }
 

@@ -1,4 +1,4 @@
-"""Renders Jinja templates to parts of a page, and to complete documents."""
+"""Renders Jinja templates as HTML fragments or complete documents."""
 
 import base64
 import hashlib
@@ -53,7 +53,7 @@ def render_document(title: str, body: str, *, scripts: Sequence[str] = (), libra
 
 
 def write_report(folder: Path, title: str, body: str, *, has_charts: bool = False) -> Path:
-    """Writes report.html, one file that loads nothing, and returns its path. body: a result of `render`."""
+    """Writes a self-contained report.html and returns its path. body: a result of `render`."""
     scripts = ["pages/charts.js"] if has_charts else []
     library = read_chart_library() if has_charts else ""
     page = render_document(title, f"<main>\n{body}</main>", scripts=scripts, library=library, is_served=False)

@@ -1,4 +1,4 @@
-"""Generates, scores and evaluates."""
+"""The Python API for batch inference, scoring and evaluation."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
 def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides: Overrides = ()) -> GenerateResult:
     """Batch inference: generates completions for prompts or a dataset with vLLM (docs/generate.md).
 
-    The same call resumes a killed one.
+    If it's interrupted, call it again to resume.
 
     Args:
         config: A YAML file, a mapping or a `GenerateConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that replace those of `config`, as in `train`.
+        overrides: Settings that override `config`, as in `train`.
 
     Returns:
-        The path of the output, and counts. A row without a completion raises no error: the output has the reason, and
+        The output path and row counts. A failed row doesn't raise. Its error is written to the output, and
         `failed` counts it.
 
     Raises:
         ConfigError: A setting is unknown or invalid.
         DataError: The data cannot be read, or the output cannot be written.
         ModelError: The model cannot be loaded.
-        ClusterError: The cluster cannot be reached, or has no space for the engines.
-        RunDirError: The output belongs to another model, other data or other settings.
+        ClusterError: The cluster cannot be reached, or has no room for the engines.
+        RunDirError: The output was written with a different model, data or settings.
 
     Example:
         result = raylm.generate({"model": "runs/mine", "data": frame, "output": "completions.jsonl"})
@@ -64,18 +64,18 @@ def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides:
 def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overrides = ()) -> ScoreResult:
     """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
-    The same call resumes a killed one.
+    If it's interrupted, call it again to resume.
 
     Args:
         config: A YAML file, a mapping or a `ScoreConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that replace those of `config`, as in `train`.
+        overrides: Settings that override `config`, as in `train`.
 
     Returns:
-        The path of the output, and counts.
+        The output path and row counts.
 
     Raises:
         ModelError: The model is not a reward model.
-        RaylmError: As for `generate`.
+        RaylmError: Same as `generate`.
 
     Example:
         result = raylm.score({"model": "runs/reward", "data": "completions.jsonl", "output": "scores.jsonl"})
@@ -99,20 +99,20 @@ def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overr
 def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides: Overrides = ()) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
-    The same call resumes a killed one, and reuses results.
+    If it's interrupted, call it again to resume. Existing results are reused.
 
     Args:
         config: A YAML file, a mapping or an `EvaluateConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that replace those of `config`, as in `train`.
+        overrides: Settings that override `config`, as in `train`.
 
     Returns:
-        The metrics of each task, the verdicts, and a table of all rows.
+        Each task's metrics, the verdicts, and a table of all rows.
 
     Raises:
         ConfigError: A setting or task is unknown or invalid.
         DataError: The data cannot be read, or no row can be scored.
         ModelError: A model cannot be loaded.
-        ClusterError: The cluster cannot be reached, or has no space for the models.
+        ClusterError: The cluster cannot be reached, or has no room for the models.
         ServingError: A server does not respond.
 
     Example:
@@ -134,15 +134,15 @@ def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides:
 
 
 def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> EvaluationResult:
-    """Compares the results of two models, without loading them.
+    """Compares two models' saved evaluation results without loading either model.
 
     Args:
-        old: Folder that `evaluate` has written for one model.
-        new: The folder of the other model. The report is written into it.
-        metrics: Names of metrics. Default: those that fit each task.
+        old: The old model's results folder, written by `evaluate`.
+        new: The new model's results folder. The report is written here.
+        metrics: Metrics to compare. The default depends on the task.
 
     Returns:
-        As for `evaluate`.
+        Same as `evaluate`.
 
     Raises:
         DataError: A folder has no results, or the models have no task in common.
@@ -160,16 +160,16 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
 
 @shows_log
 def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overrides = ()) -> JudgeResult:
-    """Lets a language model judge which of two models gives better completions (docs/evaluation.md).
+    """Compares two models' completions with an LLM judge (docs/evaluation.md).
 
-    The same call resumes a killed one.
+    If it's interrupted, call it again to resume.
 
     Args:
         config: A YAML file, a mapping or a `JudgeConfig`.
-        overrides: Settings that replace those of `config`, as in `train`.
+        overrides: Settings that override `config`, as in `train`.
 
     Returns:
-        The numbers of wins, ties and losses, and the verdict.
+        Win, tie and loss counts, and the verdict.
 
     Raises:
         DataError: The two files do not have completions for the same prompts.

@@ -1,4 +1,4 @@
-"""Serves models, and the page of `raylm ui`."""
+"""The Python API for serving models and the web UI."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 def serve(
     model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()
 ) -> AbstractContextManager[Endpoint]:
-    """Serves a model with an OpenAI-compatible API until the end of a `with` block (docs/serving.md).
+    """Serves a model with an OpenAI-compatible API inside a `with` block (docs/serving.md).
 
     Args:
-        model: A run directory, model folder or hub id. Or the whole configuration: a YAML file, a mapping or a
+        model: A run directory, model folder or Hub ID. Or the whole configuration: a YAML file, a mapping or a
             `ServeConfig`.
-        overrides: Settings of the server, as in `train`.
+        overrides: Server settings to override, as in `train`.
 
     Returns:
-        A context manager that yields the endpoint when it responds.
+        A context manager that yields the endpoint once it's ready.
 
     Raises:
         ConfigError: A setting is unknown or invalid.
         ModelError: The model cannot be loaded.
         MissingVllmError: vLLM is not installed.
-        ClusterError: The cluster cannot be reached, or has no space for the replicas.
+        ClusterError: The cluster cannot be reached, or has no room for the replicas.
         ServingError: The server cannot start, for example because its port is in use.
 
     Example:
@@ -55,18 +55,18 @@ def serve(
 
 @shows_log
 def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> Deployment:
-    """Deploys a model on a running cluster, where it stays. Replaces a deployed version without losing requests.
+    """Deploys a model to a running cluster and leaves it up. Upgrades an existing deployment without dropping requests.
 
     Args:
-        model: As for `serve`.
-        overrides: Settings of the server, as in `train`.
+        model: Same as `serve`.
+        overrides: Server settings to override, as in `train`.
 
     Returns:
-        The application, when the new version responds.
+        The application, once the new version is ready.
 
     Raises:
         ClusterError: There is no running cluster.
-        RaylmError: As for `serve`. The previous version then keeps running.
+        RaylmError: Same as `serve`. The previous version then keeps running.
 
     Example:
         print(raylm.deploy("/shared/runs/mine", {"cluster_address": "auto"}).url)
@@ -83,19 +83,19 @@ def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overr
 def serve_ui(
     folder: str | Path | Mapping[str, Any] | UiConfig = "runs", overrides: Overrides = ()
 ) -> AbstractContextManager[UiEndpoint]:
-    """Serves the page and the API of `raylm ui` until the end of a `with` block (docs/ui.md).
+    """Runs the web UI and its API inside a `with` block (docs/ui.md).
 
     Args:
-        folder: The folder with the runs. Or the whole configuration: a YAML file, a mapping or a `UiConfig`.
-        overrides: Settings of the page, as in `train`.
+        folder: The runs folder. Or the whole configuration: a YAML file, a mapping or a `UiConfig`.
+        overrides: Web UI settings to override, as in `train`.
 
     Returns:
-        A context manager that yields the endpoint when it responds. Runs continue after its end.
+        A context manager that yields the endpoint once it's ready. Training runs continue after it exits.
 
     Raises:
         ConfigError: A setting is unknown or invalid, or the folder or the token cannot be used.
         ClusterError: The cluster cannot be reached.
-        ServingError: The page cannot start, for example because its port is in use.
+        ServingError: The web UI cannot start, for example because its port is in use.
 
     Example:
         with raylm.serve_ui("runs") as page:
@@ -111,18 +111,18 @@ def serve_ui(
 
 
 def verify(url: str, model: str | Path, api_key: str | None = None) -> Verification:
-    """Checks whether a server runs a trained model, with its tokenizer and chat template (docs/serving.md).
+    """Checks that a server has the weights, tokenizer and chat template you trained (docs/serving.md).
 
     Args:
-        url: URL of a server of raylm or vLLM, also with `#NAME` for one of its models.
+        url: URL of a raylm or vLLM server. Append `#NAME` to pick one of its models.
         model: Run directory, or folder of an exported model or adapter.
-        api_key: The key of the server, if it needs one.
+        api_key: The server's API key, if it needs one.
 
     Returns:
-        The verdict: `yes`, `no` or `cannot tell`. The result is true only for `yes`.
+        The verdict: `yes`, `no` or `cannot tell`. The result is truthy only for `yes`.
 
     Raises:
-        ServingError: The server does not respond, refuses the key or has no model NAME.
+        ServingError: The server does not respond, rejects the key or has no model NAME.
 
     Example:
         assert raylm.verify("http://127.0.0.1:8000", "runs/mine")

@@ -1,4 +1,4 @@
-"""Trains and sweeps, and inspects runs."""
+"""The Python API for training, sweeps and inspecting runs."""
 
 from __future__ import annotations
 
@@ -32,29 +32,29 @@ def train(
     *,
     callbacks: Sequence[Callback] = (),
 ) -> TrainResult:
-    """Fine-tunes a model: SFT, preference optimization, RLHF or distillation, as `objective.name` selects.
+    """Fine-tunes a model with SFT, preference optimization, RLHF or distillation, depending on `objective.name`.
 
-    Uses the connected Ray, else the cluster that RAY_ADDRESS names, else starts a local Ray. Workers are always other
-    processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a data frame, an
-    Arrow table or a list of rows. The run keeps a copy, from which it resumes (docs/data.md#python-objects).
+    Uses the current Ray connection or RAY_ADDRESS, and otherwise starts Ray locally. Workers always run as separate
+    processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
+    Arrow table or a list of rows. The run saves a copy so that it can resume (docs/data.md#python-objects).
     A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
     (docs/training.md#functions-as-python-objects).
 
     Args:
         config: A YAML file, a mapping or a `TrainConfig`.
-        overrides: Settings that replace those of `config`, by dotted key: a mapping, or `["key=value"]` as on the
+        overrides: Settings that override `config`, by dotted key: a mapping, or `["key=value"]` as on the
             command line.
         callbacks: Callbacks to add to `training.callbacks` (docs/training.md). Each worker gets a copy.
 
     Returns:
-        The paths of the run and its model, and its metrics.
+        The run's metrics, its directory and the exported model's path.
 
     Raises:
-        ConfigError: A setting is unknown or invalid, or excludes another one.
+        ConfigError: A setting is unknown or invalid, or conflicts with another.
         DataError: A dataset cannot be read, or too many rows cannot be used.
-        ModelError: The model cannot be loaded, or does not fit the settings.
+        ModelError: The model cannot be loaded, or doesn't match the settings.
         RunDirError: `run.dir` cannot be written, or belongs to another run.
-        CheckpointError: The checkpoint to resume from is damaged, or belongs to other settings.
+        CheckpointError: The checkpoint to resume from is corrupt, or was saved with different settings.
         ClusterError: The cluster cannot be reached, or lacks resources.
         TrainingError: The run cannot continue, for example because the loss is not finite.
 
@@ -82,19 +82,19 @@ def plan(
 ) -> Plan:
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
 
-    Makes the same checks as `train`, and accepts the same objects. The run directory may already have results.
+    Runs the same checks as `train`, and accepts the same objects. The run directory may already have results.
 
     Args:
         config: A YAML file, a mapping or a `TrainConfig`.
-        overrides: Settings that replace those of `config`, as in `train`.
-        tokens_per_second: Measured throughput of all ranks. Without it, the duration is a range.
-        memory_gib: Memory of each rank. Default: that of this machine.
+        overrides: Settings that override `config`, as in `train`.
+        tokens_per_second: Measured throughput across all ranks. Without it, the duration is a range.
+        memory_gib: Memory per rank in GiB. Default: this machine's.
 
     Returns:
         The estimates.
 
     Raises:
-        RaylmError: A check of `train` has failed.
+        RaylmError: One of `train`'s checks failed.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=24)
@@ -129,23 +129,23 @@ def sweep(
     resume: str | Path | None = None,
     retry_failed: bool = False,
 ) -> SweepResult:
-    """Searches for the best hyperparameters with Ray Tune: trains a model for each trial and keeps the best one.
+    """Searches for the best hyperparameters with Ray Tune, training one model per trial and keeping the best.
 
     Args:
         config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-            `space`, `search` and `scheduler` accept the objects of Ray Tune (docs/sweeps.md#objects-of-ray-tune).
-        overrides: Settings that replace those of `config`. Training settings apply to all trials.
+            `space`, `search` and `scheduler` accept Ray Tune objects (docs/sweeps.md#objects-of-ray-tune).
+        overrides: Settings that override `config`. Training settings apply to all trials.
             With `resume`, they may change the budget.
         resume: Folder of a sweep to continue, instead of `config`.
-        retry_failed: With `resume`, also continues failed trials.
+        retry_failed: With `resume`, also retries failed trials.
 
     Returns:
-        The best trial, and a table of all trials. A failed trial raises no error: `states` counts it.
+        The best trial, and a table of all trials. A failed trial doesn't raise, but is counted in `states`.
 
     Raises:
-        ConfigError: A setting of the sweep or of its trials is invalid.
+        ConfigError: A sweep or trial setting is invalid.
         RunDirError: `dir` cannot be written, or belongs to another sweep.
-        ClusterError: The cluster cannot be reached, or has no space for a trial.
+        ClusterError: The cluster cannot be reached, or has no room for a trial.
 
     Example:
         space = {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}}
@@ -161,12 +161,16 @@ def sweep(
         from raylm.tuning.run import resume_sweep
 
         if config is not None:
-            raise ConfigError("config", "excludes resume: the sweep has its configuration.", "Use overrides instead.")
+            raise ConfigError(
+                "config", "can't be combined with resume, which uses the saved configuration.", "Use overrides instead."
+            )
         return resume_sweep(resume, overrides, retry_failed=retry_failed)
     if retry_failed:
-        raise ConfigError("retry_failed", "is for a sweep that is resumed.", "Set resume too, or remove retry_failed.")
+        raise ConfigError(
+            "retry_failed", "only applies when resuming a sweep.", "Set resume too, or remove retry_failed."
+        )
     if config is None:
-        raise ConfigError("sweep", "has neither a configuration nor a folder to resume.", "Set config or resume.")
+        raise ConfigError("sweep", "needs a configuration or a folder to resume.", "Set config or resume.")
     loaded = load_with_objects(SweepConfig, config, overrides)
     from raylm.tuning.run import copy_into_sweep, run_sweep
 
@@ -179,12 +183,12 @@ def sweep(
 def export(
     run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None, trust_remote_code: bool = False
 ) -> ExportResult:
-    """Exports the model of a checkpoint. It replaces the model that the run has exported before.
+    """Exports a checkpoint as a model, replacing the run's previous export.
 
     Args:
         run_dir: The run's folder or URI. The run may still be training.
-        step: A number, `last`, or `best` for the lowest evaluation loss. Default: `export.which` of the run.
-        dtype: Replaces `export.dtype` of the run.
+        step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the run's `export.which`.
+        dtype: Overrides the run's `export.dtype`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
     Returns:
@@ -192,7 +196,7 @@ def export(
 
     Raises:
         RunDirError: The folder is not a run directory.
-        CheckpointError: The run has no checkpoint of this step.
+        CheckpointError: The run has no checkpoint for this step.
 
     Example:
         print(raylm.export("runs/mine", "best").export_dir)
@@ -218,22 +222,22 @@ def explain(
     count: int = 10,
     trust_remote_code: bool = False,
 ) -> list[ExplainedRow]:
-    """Shows the rows that a run has trained on, with their losses (docs/troubleshooting.md).
+    """Shows the rows a run trained on, with their losses (docs/troubleshooting.md).
 
-    Without `step` and `row`, selects the rows that have raised the loss most.
+    By default, shows the rows that raised the loss most.
 
     Args:
         run_dir: The run directory.
-        step: Selects the rows of this step.
-        row: Selects the steps in which this row was trained, such as `data.jsonl:57`.
-        count: Maximum number of rows. It does not limit the steps of `row`.
+        step: Show this step's rows.
+        row: Show the steps that trained on this row, such as `data.jsonl:57`.
+        count: Maximum number of rows. Doesn't apply with `row`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
     Returns:
-        Each selected row in each of its selected steps.
+        One entry per matching row and step.
 
     Raises:
-        RaylmError: The run has no such step or row, or its data have changed.
+        RaylmError: The run has no such step or row, or its data has changed.
 
     Example:
         for row in raylm.explain("runs/mine", step=40):
@@ -246,18 +250,18 @@ def explain(
 
 @shows_log
 def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
-    """Repeats a step of a run from the nearest checkpoint before it, and compares it with the metrics of the run.
+    """Reruns a training step from the nearest earlier checkpoint and compares its metrics with the original.
 
-    Writes nothing into the run directory.
+    The run directory isn't modified.
 
     Args:
         run_dir: The run's folder or URI.
-        step: The step to repeat, from 1.
+        step: The step to rerun, counting from 1.
         overrides: Settings to change, such as `cluster.num_workers=1`.
-        trust_remote_code: Allows the code that the run names, such as its model's classes, callbacks and rewards.
+        trust_remote_code: Allows the run's custom code, such as its model's classes, callbacks and rewards.
 
     Returns:
-        The metrics of both steps, and what has changed since the run.
+        The original and replayed metrics, and what has changed since the run.
 
     Raises:
         RaylmError: The run has no such step, or the step cannot be repeated.
@@ -275,12 +279,12 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
     """Keeps Ray connected for several calls. Otherwise, each call opens and closes its own connection.
 
     Args:
-        address: `HOST:PORT` of a cluster, or `auto`. Default: RAY_ADDRESS or the cluster of this job, else a local Ray
+        address: `HOST:PORT` of a cluster, or `auto`. Default: RAY_ADDRESS or this job's cluster; otherwise a local one
             is started.
-        num_cpus: Logical CPUs of a local Ray. Default: those of the machine, and one for the data.
+        num_cpus: Logical CPUs for a local cluster. Default: the machine's CPUs, plus one for data loading.
 
     Returns:
-        A context manager that yields the module `ray`.
+        A context manager that yields the `ray` module.
 
     Raises:
         ClusterError: The cluster cannot be reached.

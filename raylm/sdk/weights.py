@@ -1,4 +1,4 @@
-"""Makes new model files from existing ones."""
+"""The Python API for merging, quantizing, converting, uploading and extending models."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def merge_adapter(
     Args:
         adapter: Folder or URI of a PEFT adapter.
         output: Folder for the merged model.
-        base: The base model. Default: the model that the adapter names.
-        dtype: As `export.dtype`.
+        base: The base model. Default: from the adapter's configuration.
+        dtype: See `export.dtype`.
 
     Returns:
         The folder, and how much of the adapter's change it keeps.
 
     Raises:
-        RaylmError: The adapter does not fit the base, or `output` cannot be written.
+        RaylmError: The adapter doesn't match the base model, or `output` cannot be written.
 
     Example:
         raylm.merge_adapter("runs/mine/adapter", "merged")
@@ -53,19 +53,19 @@ def quantize(
 ) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/serving.md).
 
-    The loss is measured on the evaluation data of the run, or else on `data`.
+    The loss is measured on the run's validation set, or on `data` if there isn't one.
 
     Args:
-        model: Run directory, folder, URI or hub id.
+        model: Run directory, folder, URI or Hub ID.
         output: Folder for the quantized model.
         type: `fp8`, `int8` or `int4`.
-        data: Dataset for the calibration of int4. Default: the rollouts or the training data of the run.
+        data: Calibration dataset for int4. Default: the run's rollouts or training data.
 
     Returns:
         The folder, its size, and the loss before and after.
 
     Raises:
-        RaylmError: The model cannot be quantized, or `output` cannot be written. No folder is left.
+        RaylmError: The model cannot be quantized, or `output` cannot be written. No partial output is left behind.
 
     Example:
         result = raylm.quantize("runs/mine", "mine-int8", "int8")
@@ -81,10 +81,9 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
 
     Args:
-        model: Run directory, folder, URI or hub id.
+        model: Run directory, folder, URI or Hub ID.
         file: The file to write.
-        type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the type of an export whose change bf16 would
-            lose.
+        type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the export's type if bf16 would lose updates.
 
     Returns:
         The file, its type and its size.
@@ -102,19 +101,19 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
 
 @shows_log
 def push_to_hub(model: str | Path, repository: str) -> str:
-    """Uploads a model to the Hugging Face hub.
+    """Uploads a model to the Hugging Face Hub.
 
     A new repository is private. In an existing one, a new commit replaces the weights.
 
     Args:
         model: Run directory or folder.
-        repository: Its name, such as `my-org/my-model`.
+        repository: Repository name, such as `my-org/my-model`.
 
     Returns:
-        The URL of the model.
+        The model's URL.
 
     Raises:
-        RaylmError: There is no such model, or the hub refuses the upload.
+        RaylmError: There is no such model, or the Hub rejects the upload.
 
     Example:
         print(raylm.push_to_hub("runs/mine", "my-org/my-model"))
@@ -134,10 +133,10 @@ def extend_vocabulary(
 
     Args:
         config: A YAML file, a mapping or a `VocabularyConfig`. `corpus` accepts objects, as in `train`.
-        overrides: Settings that replace those of `config`, as in `train`.
+        overrides: Settings that override `config`, as in `train`.
 
     Returns:
-        The folder, and the numbers of new tokens.
+        The folder, and how many tokens were added.
 
     Raises:
         RaylmError: The corpus or the model cannot be read, or `output` cannot be written.

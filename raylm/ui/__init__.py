@@ -1,6 +1,6 @@
-"""`raylm ui`: a page and an HTTP API to upload data, train, compare runs, and chat.
+"""The web UI (`raylm ui`) and its HTTP API, for uploading data, training, comparing runs and chatting.
 
-There is no database: all state is in the folder of the runs. The page is one document without any data. It sends its
-token as a bearer token, like any client of the API, and shows parts of HTML that the routes below `/views` render. So
-there are no cookies, which a browser would also send to other servers on the same host.
+There's no database; all state lives in the runs folder. The browser loads an empty shell and fills it with HTML
+fragments from `/views`. It authenticates with a bearer token like any other API client, because a cookie would also be
+sent to other servers on the same host.
 """

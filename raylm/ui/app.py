@@ -1,4 +1,4 @@
-"""The FastAPI application of `raylm ui`."""
+"""The web UI's FastAPI application."""
 
 from fastapi import FastAPI
 from fastapi.responses import HTMLResponse, Response
@@ -17,7 +17,7 @@ _SCRIPTS = ("pages/charts.js", "ui/views/views.js", "ui/new_run/new_run.js", "pa
 
 
 def create_app(config: UiConfig) -> FastAPI:
-    """Returns all routes, without the checks of token, host and origin."""
+    """Returns the app with all its routes, but no token, host or origin checks."""
     app = FastAPI(title="raylm", docs_url=None, redoc_url=None)
     add_error_handlers(app)
     shell = render("ui/shell.html.jinja", config=config)

@@ -1,4 +1,4 @@
-"""Responses to failed requests. All of them have OpenAI's format, so the page and the `openai` client show them."""
+"""Error responses, in OpenAI's format so that both the web UI and the `openai` client can show them."""
 
 from collections.abc import Mapping
 
@@ -66,4 +66,4 @@ def _respond_with_status(request: Request, error: HTTPException) -> Response:
 
 def _respond_to_bug(request: Request, error: Exception) -> Response:
     """Starlette raises the error again after this response, so the server logs its traceback."""
-    return make_error_response(500, "The request failed because of a bug in raylm. The server's log has the details.")
+    return make_error_response(500, "The request failed because of a bug in raylm. See the server log for details.")

@@ -1,4 +1,4 @@
-"""Names in requests, and the paths that they mean. No request reaches a file outside of the operator's folder."""
+"""Resolves names in requests to paths, without letting a request escape the runs folder."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ from raylm.errors import RaylmError
 
 
 class NotFoundError(RaylmError):
-    """A run, file, job or model that a request names, and that does not exist. The response has status 404."""
+    """The requested run, file, job or model doesn't exist (HTTP 404)."""
 
 
 def locate(folder: Path, name: str) -> Path:
@@ -21,4 +21,4 @@ def locate(folder: Path, name: str) -> Path:
             return path
     except (OSError, RuntimeError, ValueError):  # too long, a loop of links, a null byte, or outside
         pass
-    raise NotFoundError(name, "is not in the folder of the runs.")
+    raise NotFoundError(name, "is not in the runs folder.")

@@ -87,7 +87,7 @@ def test_a_question_on_the_command_line(tmp_path: Path, capsys: pytest.CaptureFi
         assert main(["chat", url, "--image", str(tmp_path / "a.png"), "What is 1 + 1?"]) == 0
         assert capsys.readouterr().out == "2\n"
         assert main(["chat", url, "What", "is", "this?"]) == 2
-        assert "Write the prompt in quotes" in capsys.readouterr().err
+        assert "Put the prompt in quotes" in capsys.readouterr().err
     image = {"type": "image_url", "image_url": {"url": as_data_url(str(tmp_path / "a.png"))}}
     messages = [{"role": "user", "content": [image, {"type": "text", "text": "What is 1 + 1?"}]}]
     assert [{"model": "eyes", "messages": messages, "stream": True}] == ASKED

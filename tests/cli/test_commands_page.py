@@ -18,18 +18,18 @@ PAGE = Path(__file__).parents[2] / "docs" / "commands.md"
 INTRODUCTION = """\
 # Commands
 
-Generated from the parsers in `raylm/cli`. `raylm COMMAND --help` prints an entry.
+This page lists every command and its options. To see the same in your terminal, run `raylm COMMAND --help`.
 
-Every command accepts `--json`. Then stdout contains one JSON object, and everything else goes to stderr.
+For scripts, add `--json` to any command. It prints one JSON object to stdout and sends everything else to stderr.
 
 | exit code | meaning |
 |---|---|
 | 0 | success |
 | 1 | a bug, with a traceback |
 | 2 | an error that you can fix |
-| 3 | finished, but some rows have no completion or score, a planned run does not fit into memory, a repeated step \
-differs, a server has another model, or the condition of `--fail-if` is met |
-| 4 | `raylm verify` or `--fail-if` cannot tell |
+| 3 | finished, but some rows have no completion or score, a planned run won't fit in memory, a replayed step \
+differs, a server is running a different model, or the `--fail-if` condition is met |
+| 4 | `raylm verify` or `--fail-if` was inconclusive |
 | 130, 143 | interrupted by Ctrl-C, or terminated by SIGTERM |
 """
 
@@ -70,7 +70,7 @@ def format_command(command: argparse.ArgumentParser) -> list[str]:
         lines += ["| argument | description |", "|---|---|", *map(format_row, actions), ""]
     if config_class := command.get_default("config_class"):
         name = next(name for name, kind in COMMAND_CONFIGS.items() if kind is find_class(config_class))
-        lines += [f"Settings: those of [`raylm {name}`](configuration.md#raylm-{name.replace(' ', '-')}).", ""]
+        lines += [f"Accepts the [`raylm {name}` settings](configuration.md#raylm-{name.replace(' ', '-')}).", ""]
     return lines
 
 

@@ -162,7 +162,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ("learning_rate=1", "unknown key learning_rate. Did you mean optimizer.learning_rate?"),
         ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid integer"),
         ("cluster.num_workers=[3, 2]", r"num_workers=[3, 2] must be [min, max]"),
-        ("lora.rank=4", "section lora excludes training.method=full"),
+        ("lora.rank=4", "lora section can't be combined with training.method=full"),
         (
             "training.eval_interval_steps=2",
             "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval",
@@ -181,11 +181,14 @@ def test_faults_name_the_key_and_the_remedy(override: str, message: str) -> None
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (["training.strategy=single", "cluster.num_workers=2"], "excludes"),
+        (["training.strategy=single", "cluster.num_workers=2"], "can't be combined with"),
         (["training.sequence_parallel_size=2", "cluster.num_workers=[2, 4]"], "needs a fixed number of workers"),
         (["training.strategy=fsdp", "fsdp.shard_size=2", "cluster.num_workers=[2, 4]"], "needs a fixed number"),
         (["training.strategy=fsdp", "fsdp.shard_size=2", "cluster.num_workers=3"], "does not divide"),
-        (["run.overwrite=true", "training.resume=auto"], r"excludes training\.resume, .* Set run\.overwrite=false"),
+        (
+            ["run.overwrite=true", "training.resume=auto"],
+            r"can't be combined with training\.resume, .* Set run\.overwrite=false",
+        ),
     ],
 )
 def test_options_that_exclude_each_other(overrides: list[str], message: str) -> None:
@@ -207,7 +210,7 @@ def test_an_unused_section_is_refused_even_with_default_values(
     section: str, defaults: dict[str, object], selection: str, tmp_path: Path
 ) -> None:
     settings = {**BASE, section: defaults}
-    with pytest.raises(ConfigError, match=f"section {section} "):
+    with pytest.raises(ConfigError, match=f"the {section} section "):
         load_config(TrainConfig, settings)
     stored = tmp_path / "config.yaml"
     for remedy in (selection, f"{section}=null"):
@@ -242,7 +245,7 @@ def test_missing_keys_and_files(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="duplicate key 'model'"):
         load_config(TrainConfig, tmp_path / "twice.yaml")
     (tmp_path / "list.yaml").write_text("- a\n")
-    with pytest.raises(ConfigError, match="a configuration is a mapping"):
+    with pytest.raises(ConfigError, match="a configuration must be a mapping"):
         load_config(TrainConfig, tmp_path / "list.yaml")
 
 

@@ -37,9 +37,9 @@ def test_every_key_of_a_file_is_in_one_of_the_two_lists(tool: str, text: str, tm
     """`train` is also the name of a setting of raylm, with another meaning."""
     with_unknown_keys = text.removesuffix("}") + ", kernels: {a: b}, train: {gpus: 4}, plugins: [], 7: x}"
     first, *translated, unknown, last = refusal(with_unknown_keys, tmp_path)
-    assert f"is a configuration of {tool}." in first
+    assert f"is a configuration for {tool}." in first
     assert [line.split()[0] for line in translated] == list(yaml.safe_load(text))
-    assert unknown == "Not known: kernels, train, plugins, 7."
+    assert unknown == "Not recognized: kernels, train, plugins, 7."
     assert last.startswith(get_page_path(tool))
 
 
@@ -65,7 +65,7 @@ def test_a_file_with_sections_of_raylm_is_not_one_of_another_tool(text: str, tmp
 def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
     (tmp_path / "base.yaml").write_text("base_model: m")
     sweep = {"base": str(tmp_path / "base.yaml"), "space": {"lora.rank": {"choice": [4, 8]}}, "search.name": "grid"}
-    with pytest.raises(ConfigError, match=r"base\.yaml: is a configuration of Axolotl"):
+    with pytest.raises(ConfigError, match=r"base\.yaml: is a configuration for Axolotl"):
         inline_base(load_config(SweepConfig, sweep))
 
 

@@ -17,7 +17,8 @@ def reference() -> str:
     lines = [
         "# Configuration reference",
         "",
-        "Generated from the docstrings in `raylm/config`. `raylm config explain KEY` prints an entry.",
+        "This page lists every setting by command. Pass them as `key=value`, such as `lora.rank=32`, or in YAML for",
+        "commands that take a configuration file. To look one up in your terminal, run `raylm config explain KEY`.",
     ]
     for command, kind in COMMAND_CONFIGS.items():
         lines += ["", f"## `raylm {command}`"]

@@ -75,9 +75,12 @@ def test_every_method_is_one_of_vllms() -> None:
     [
         ({"method": "ngrm"}, "unknown method ngrm. Did you mean ngram"),
         ({"method": "draft_model"}, "method=draft_model needs model. Set speculation.model"),
-        ({"method": "ngram", "model": "d"}, "method=ngram excludes model. .*or set method=draft_model"),
+        ({"method": "ngram", "model": "d"}, "method=ngram can't be combined with model. .*or set method=draft_model"),
         ({"method": "ngram", "prompt_lookup_min": 5, "prompt_lookup_max": 3}, "min=5 is above prompt_lookup_max=3"),
-        ({"method": "eagle", "model": "d", "prompt_lookup_max": 3}, "method=eagle excludes prompt_lookup_min and"),
+        (
+            {"method": "eagle", "model": "d", "prompt_lookup_max": 3},
+            "method=eagle can't be combined with prompt_lookup_min or",
+        ),
         ({"method": "medusa"}, "unknown method medusa. .* Set others in engine.speculative_config"),
         ({"method": "ngram", "num_speculative_tokens": 0}, "num_speculative_tokens=0 is not valid"),
         ({"method": "ngram", "num_speculative_tokens": 200}, "num_speculative_tokens=200 is not valid"),

@@ -114,7 +114,7 @@ def test_a_full_disk_is_no_bug(config: Path, run_here: Run, monkeypatch: pytest.
     monkeypatch.setattr("raylm.training.run.run_training", lambda *_, **__: Path("/dev/full").write_text("metrics"))
     done = run_here("train", str(config))
     assert done.returncode == 2
-    assert done.stderr == "error: No space left on device. Free space, then start the command again.\n"
+    assert done.stderr == "error: No space left on device. Free up disk space and rerun the command.\n"
 
 
 def test_a_reader_that_ends_first_is_no_bug() -> None:
@@ -141,7 +141,7 @@ def test_a_sweep_without_a_result_is_no_success(run_here: Run, monkeypatch: pyte
     for output in ([], ["--json"]):
         done = run_here("sweep", "s.yaml", *output)
         assert done.returncode == 2
-        assert "error: all trials have failed. results.csv has the reasons." in done.stderr
+        assert "error: all trials failed. See results.csv for details." in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_reports_of_a_run_directory(tmp_path: Path, run_here: Run) -> None:
     assert (run / "report.html").is_file()
     refused = run_here("runs", str(tmp_path), "--sort", "eval_los")
     assert refused.returncode == 2
-    assert refused.stderr == "error: --sort: eval_los is not a key of --json. Did you mean eval_loss?\n"
+    assert refused.stderr == "error: --sort: eval_los is not a --json field. Did you mean eval_loss?\n"
     nothing = run_here("report", str(tmp_path))
     assert nothing.stderr.startswith(f"error: {tmp_path}: contains no run.")
 

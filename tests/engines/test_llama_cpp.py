@@ -28,10 +28,10 @@ def test_a_chat_without_vllm(
     monkeypatch.setattr("sys.stdin", io.StringIO("hello\n/quit\n"))
     assert main(["chat", str(tmp_path / "tiny.gguf"), "--max-tokens", "8"]) == 0
     shown = capsys.readouterr().out
-    assert "/quit leaves" in shown
+    assert "/quit exits" in shown
     assert "refused" not in shown
     assert main(["chat", str(tmp_path / "tiny.gguf"), "hello", "--max-tokens", "8"]) == 0
-    assert "/quit leaves" not in capsys.readouterr().out
+    assert "/quit exits" not in capsys.readouterr().out
 
 
 def test_without_any_engine_the_error_names_the_extra(missing: set[str], capsys: pytest.CaptureFixture[str]) -> None:

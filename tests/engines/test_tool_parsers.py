@@ -100,5 +100,5 @@ def test_the_template_of_a_hub_id_decides_too(tmp_path: Path, monkeypatch: pytes
 
 
 def test_two_keys_for_one_thing_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"tool_call_parser excludes engine\.tool_call_parser"):
+    with pytest.raises(ConfigError, match=r"tool_call_parser can't be combined with engine\.tool_call_parser"):
         load_config(ServeConfig, {"model": "m", "tool_call_parser": "hermes", "engine": {"tool_call_parser": "xlam"}})

@@ -158,7 +158,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
         ({"engine": {"dtype": "float16"}}, ConfigError, "Set dtype instead"),
         ({"template": "chatmll"}, DataError, "Did you mean chatml"),
         ({"n": 2, "temperature": 0}, ConfigError, "Set temperature"),
-        ({"n": 2, "turns": "all"}, ConfigError, "excludes n=2"),
+        ({"n": 2, "turns": "all"}, ConfigError, "can't be combined with n=2"),
         ({"structured_outputs": {"jsn": {}}}, ConfigError, "structured_outputs needs one of"),
         ({"data": str(tmp_path / "absent.jsonl")}, DataError, "no such file or folder. Check the data setting"),
         ({"max_tokens": 128}, ConfigError, "128 leaves no space for a prompt: .* can have 128 tokens"),

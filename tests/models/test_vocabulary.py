@@ -123,9 +123,9 @@ def test_rows_that_a_model_has_to_spare_are_used_first(tmp_path: Path) -> None:
     ("options", "kind", "message"),
     [
         ({}, ConfigError, "set corpus, tokens or special"),
-        ({"size": 3, "tokens": ["x y"]}, ConfigError, "corpus needs size, and the reverse"),
+        ({"size": 3, "tokens": ["x y"]}, ConfigError, "corpus needs size, and vice versa"),
         ({"tokens": ["ab", "ab"]}, ConfigError, "token 'ab' is listed twice"),
-        ({"tokens": ["ab "]}, ConfigError, "token 'ab ' is empty, or begins or ends with white space"),
+        ({"tokens": ["ab "]}, ConfigError, "token 'ab ' is empty, or begins or ends with whitespace"),
         ({"tokens": [""]}, ConfigError, "token '' is empty"),
         ({"tokens": ["hello"]}, DataError, "is already in the vocabulary of"),
         ({"corpus": "absent.txt", "size": 3}, DataError, "absent.txt: there is no such file"),

@@ -171,8 +171,8 @@ def test_models_without_softmax_routers_are_refused(model: Path, tiny_model_dir:
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ([*SHARDED["sequence"], "cluster.num_workers=2"], r"excludes training\.sequence_parallel_size=2"),
-        (["objective.name=dpo"], "section loss .* not dpo"),
+        ([*SHARDED["sequence"], "cluster.num_workers=2"], r"can't be combined with training\.sequence_parallel_size=2"),
+        (["objective.name=dpo"], "loss section .* not dpo"),
     ],
 )
 def test_split_sequences_and_shared_prompts_are_refused(settings: list[str], problem: str, tmp_path: Path) -> None:

@@ -294,5 +294,5 @@ def test_a_custom_loss_is_a_function_of_log_probabilities(tiny_model_dir: Path, 
         ConfigError, match=r"own\.py:mean returned .* log-probabilities\. Return a tensor with one loss"
     ):
         losses("mean", f"objective.function={tmp_path}/own.py:mean")
-    with pytest.raises(ConfigError, match=r"objective\.function excludes loss\.label_smoothing"):
+    with pytest.raises(ConfigError, match=r"objective\.function can't be combined with loss\.label_smoothing"):
         losses("smooth", "objective.function=own.py:nll", "loss.label_smoothing=0.1")

@@ -51,7 +51,7 @@ def test_runs_of_few_steps_have_rates_above_zero(name: str, steps: int) -> None:
 
 
 def test_invalid_warm_ups_are_rejected() -> None:
-    with pytest.raises(ValidationError, match="inverse_sqrt needs a warm-up"):
+    with pytest.raises(ValidationError, match="inverse_sqrt needs warmup"):
         ScheduleConfig(name="inverse_sqrt")
-    with pytest.raises(ValidationError, match="warmup_ratio excludes warmup_steps"):
+    with pytest.raises(ValidationError, match="warmup_ratio can't be combined with warmup_steps"):
         ScheduleConfig(warmup_steps=5, warmup_ratio=0.1)

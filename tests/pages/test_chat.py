@@ -39,7 +39,7 @@ def test_a_later_run_is_compared_with_its_base(
 
         with open_page() as page:
             page.goto(server.url)
-            assert page.get_by_role("alert").inner_text() == "Enter a valid API key of this server."
+            assert page.get_by_role("alert").inner_text() == "Enter a valid API key for this server."
             page.get_by_label("API key").fill(KEY)
             page.get_by_label("API key").press("Enter")
             page.get_by_label("Model").select_option(MODEL)

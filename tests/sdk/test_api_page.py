@@ -14,9 +14,9 @@ PAGE = ROOT / "docs" / "python-api.md"
 INTRODUCTION = """\
 # Python API
 
-All public names, generated from their docstrings. Everything else in the package is internal, and
-`raylm.__version__` is the version. `help(raylm.train)` prints a full entry. On the site of `make docs`, the entries
-follow each table. [Python and notebooks](python.md) is the introduction.
+This is the reference for raylm's public API. For a walkthrough, start with [Python and notebooks](python.md).
+Anything not listed here is internal, apart from `raylm.__version__`. The docs site (`make docs`) shows the full entries
+below each table, and you can also read them in Python with `help(raylm.train)`.
 """
 SECTIONS = ("Functions", "Callbacks", "Results", "Errors", "Configurations")
 
@@ -45,12 +45,18 @@ def read_docstrings(module: str) -> dict[str, str | None]:
     }
 
 
+def link_by_title(reference: re.Match[str]) -> str:
+    target, file = reference.groups()
+    heading = (ROOT / "docs" / file).read_text(encoding="utf-8").partition("\n")[0]
+    return f"[{heading.removeprefix('# ')}]({target})"
+
+
 def summarize(name: str) -> str:
     """Returns the first sentence of a docstring, with links to the pages that it names."""
     docstring = read_docstrings(find_module(name))[name]
     assert docstring, f"raylm.{name} has no docstring"
     sentence = re.split(r"(?<=\.) ", " ".join(docstring.split()))[0]
-    return re.sub(r"docs/([\w-]+\.md(?:#[\w-]+)?)", r"[\1](\1)", sentence).replace("|", "\\|")
+    return re.sub(r"docs/(([\w-]+\.md)(?:#[\w-]+)?)", link_by_title, sentence).replace("|", "\\|")
 
 
 def test_the_page_has_all_public_names(request: pytest.FixtureRequest) -> None:

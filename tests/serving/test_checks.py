@@ -242,7 +242,7 @@ def test_a_proxy_that_starts_too_late_is_named(ray_cluster: Any, monkeypatch: py
 def test_https_is_served_by_the_python_proxy() -> None:
     tls = {"tls_cert_file": "c", "tls_key_file": "k"}
     assert choose_proxy(ServeConfig.model_validate({"model": "m", **tls}), num_nodes=1) == "python"
-    with pytest.raises(ConfigError, match="tls_cert_file needs tls_key_file, and the reverse"):
+    with pytest.raises(ConfigError, match="tls_cert_file needs tls_key_file, and vice versa"):
         load_config(ServeConfig, {"model": "m", "tls_cert_file": "c"})
     with pytest.raises(ConfigError, match="proxy=haproxy does not support HTTPS"):
         load_config(ServeConfig, {"model": "m", "proxy": "haproxy", **tls})

@@ -123,8 +123,8 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ([], "has no model"),
-        (["port=1"], "has no model"),
+        ([], "needs a model"),
+        (["port=1"], "needs a model"),
         (["--status", "model"], "cannot be combined with this option"),
         (["--delete", "port=1"], "cannot be combined with this option"),
     ],

@@ -62,7 +62,9 @@ def test_an_entrys_own_adapters_replace_the_shared_ones() -> None:
 
 def test_an_entry_that_does_not_fit_to_its_defaults_is_named() -> None:
     entries = [{"model": "a"}, {"model": "b", "tool_call_parser": "hermes"}]
-    with pytest.raises(ConfigError, match=r"models.1 .*tool_call_parser excludes engine.tool_call_parser"):
+    with pytest.raises(
+        ConfigError, match=r"models.1 .*tool_call_parser can't be combined with engine.tool_call_parser"
+    ):
         split_models(args(*entries, engine={"tool_call_parser": "llama3_json"}))
 
 
@@ -70,7 +72,7 @@ def test_an_entry_that_does_not_fit_to_its_defaults_is_named() -> None:
     ("config", "message"),
     [
         ({}, "model is missing"),
-        ({"model": "a", "models": [{"model": "b"}]}, "model excludes models"),
+        ({"model": "a", "models": [{"model": "b"}]}, "model can't be combined with models"),
         ({"models": [{"model": "a"}], "name": "x"}, "are for a single model"),
         ({"models": [{"name": "a"}]}, "models.0.model is missing"),
         ({"models": [{"model": "a", "port": 1}]}, "unknown key models.0.port"),

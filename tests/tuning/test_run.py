@@ -17,8 +17,8 @@ from raylm.tuning.run import outline_sweep, resume_sweep, run_sweep
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["tune/lora.yaml", "--retry-failed"], "retry_failed: is for a sweep that is resumed"),
-        (["--resume", "x", "--dry-run"], "--dry-run: excludes --resume"),
+        (["tune/lora.yaml", "--retry-failed"], "retry_failed: only applies when resuming a sweep"),
+        (["--resume", "x", "--dry-run"], "--dry-run: can't be combined with --resume"),
     ],
 )
 def test_options_that_would_be_ignored_are_rejected(
@@ -26,7 +26,7 @@ def test_options_that_would_be_ignored_are_rejected(
 ) -> None:
     assert main(["sweep", *arguments]) == 2
     assert message in capsys.readouterr().err
-    with pytest.raises(ConfigError, match="retry_failed: is for a sweep that is resumed"):
+    with pytest.raises(ConfigError, match="retry_failed: only applies when resuming a sweep"):
         raylm.sweep({}, retry_failed=True)
 
 

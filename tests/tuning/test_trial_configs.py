@@ -162,7 +162,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"resources.num_workers": 3, "set.training.strategy": "single"},
             ConfigError,
-            "^trial with .*, resources: training.strategy=single excludes cluster.num_workers=3",
+            "^trial with .*, resources: training.strategy=single can't be combined with cluster.num_workers=3",
         ),
         (
             {"base.cluster.num_workers": 2, "resources.gpus_per_worker": 0.5},
@@ -209,7 +209,7 @@ def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
             "schedule.name": {"choice": ["linear", "inverse_sqrt"]},
         },
     }
-    with pytest.raises(ConfigError, match=r"warmup_steps=0 schedule.name=inverse_sqrt: .*needs a warm-up"):
+    with pytest.raises(ConfigError, match=r"warmup_steps=0 schedule.name=inverse_sqrt: .*needs warmup"):
         make_trial_configs({**settings, **grid}).check()
     grid["space"]["schedule.name"]["when"] = {"schedule.warmup_steps": [1, 3]}  # type: ignore[index]
     trial_configs = make_trial_configs({**settings, **grid})

@@ -1,5 +1,5 @@
-"""The chat of `raylm ui`: the view, and the routes of OpenAI's API that it forwards to its own or attached servers.
+"""The web UI's chat view, and the OpenAI-compatible routes it proxies to its own or attached servers.
 
-A request is validated (request.py), its model is found among those of all servers (catalog.py), and it is sent to that
-server (server.py). The browser never contacts a server, so it needs neither its address nor its API key.
+Each request is validated (request.py), matched to a server by model name (catalog.py) and forwarded (server.py). The
+browser never contacts a model server, so it doesn't need the address or API key.
 """

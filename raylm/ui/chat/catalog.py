@@ -1,7 +1,7 @@
-"""The models of all servers, their names, and the runs that have trained them.
+"""Maps model names to the servers that host them and the runs that trained them.
 
-A model has the name that its server lists. If two servers list a name, it becomes NAME@HOST:PORT. The name of a run
-means the model that serves it. A name that could mean several servers is refused.
+Models keep the name their server lists, or become NAME@HOST:PORT if two servers share it. A run's name resolves to the
+model serving that run. Ambiguous names are rejected.
 """
 
 import asyncio
@@ -40,14 +40,15 @@ class ChatModel:
         return self.server.run_name or self.card.id.removeprefix(f"{self.card.parent}:")
 
     def resembles(self, path: str) -> bool:
-        """Returns whether this model has the name of a path or hub id. Its server may store it elsewhere."""
+        """Returns whether this model has the name of a path or Hub ID. Its server may store it elsewhere."""
         name = self.card.id.removesuffix(BASE_SUFFIX)
         return derive_model_name(path) in (name, derive_model_name(self.card.root or self.card.id))
 
 
 @dataclass(frozen=True, slots=True)
 class ModelCatalog:
-    """The models at one moment. folder: of the runs. problems: a message for each server that has listed nothing."""
+    """A snapshot of the available models. folder: the runs folder. problems: a message per server that listed
+    nothing."""
 
     folder: Path
     models: list[ChatModel]
@@ -85,7 +86,8 @@ class ModelCatalog:
         )
 
     def read_run(self, model: ChatModel) -> ChatRun | None:
-        """Returns the run of an exported model, or the run with an adapter's name, which may be of another base."""
+        """Returns the run behind an exported model, or the run named like an adapter, which may have a different
+        base."""
         name = self._get_run_name(model)
         return read_chat_run(self.folder, name) if name else None
 
@@ -149,4 +151,4 @@ async def fetch_catalog(servers: Sequence[ChatServer], folder: Path) -> ModelCat
 
 def _make_ambiguity_error(name: str, matches: Sequence[ChatModel]) -> ServingError:
     names = " or ".join(model.name for model in matches)
-    return ServingError(f"model {name}", "several servers have it.", f"Set model to {names}.")
+    return ServingError(f"model {name}", "is available on several servers.", f"Set model to {names}.")

@@ -1,7 +1,7 @@
-"""The chat requests that are forwarded: a closed list of OpenAI's fields, and some sampling settings of vLLM.
+"""Validates chat requests against an allowlist of OpenAI fields and a few vLLM sampling settings.
 
-vLLM accepts URLs and paths in many spellings, and code such as `chat_template`. A list of forbidden fields would miss
-those of its next version. The cost: audio, video and vLLM's other extensions need a direct request to the server.
+vLLM accepts URLs and paths in many forms, as well as code such as `chat_template`, and a denylist would miss fields
+added in its next release. The trade-off is that audio, video and other vLLM extensions must go directly to the server.
 """
 
 from typing import Annotated, Literal

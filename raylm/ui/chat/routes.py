@@ -1,4 +1,4 @@
-"""The routes of the chat. Runs are read in threads, because their folder can be on a slow network file system."""
+"""Chat routes. Runs are read in threads, since they may be on a slow network file system."""
 
 import asyncio
 from pathlib import Path

@@ -1,8 +1,7 @@
-"""Requests to an attached server, or to the one that the web UI has started.
+"""Sends requests to a model server, either attached or started by the web UI.
 
-No header or address of a client's request is used, and neither redirects nor proxies are followed. Each request has its
-own HTTP client, so nothing stays open at shutdown, and closing it aborts the generation. The cost is one connection per
-request.
+Client headers and addresses are never passed on, and redirects and proxies aren't followed. Each request gets its own
+HTTP client, so nothing stays open at shutdown and closing it aborts generation. That costs one connection per request.
 """
 
 import re
@@ -36,7 +35,7 @@ class ListedModel(BaseModel):
 
     id: str
     root: str | None = None
-    """Path or hub id of a model."""
+    """Path or Hub ID of a model."""
     parent: str | None = None
     """Name of an adapter's base model."""
 
@@ -51,14 +50,14 @@ def create_servers(config: UiConfig) -> list["ChatServer"]:
     if len(keys) == 1:
         keys *= len(config.servers)
     if len(keys) != len(config.servers):
-        problem = "has another length than servers."
-        raise ConfigError("server_key_files", problem, "Name one file for all servers, or one for each.")
+        problem = "doesn't match the number of servers."
+        raise ConfigError("server_key_files", problem, "Give one file for all servers, or one per server.")
     servers = [ChatServer(url, key) for url, key in zip(config.servers, keys, strict=True)]
     return list({server.address: server for server in servers}.values())
 
 
 class ChatServer:
-    """A server with OpenAI's API."""
+    """An OpenAI-compatible server."""
 
     def __init__(self, url: str, api_key: str | None, *, run_name: str | None = None) -> None:
         """Raises ConfigError for an invalid key."""
@@ -70,7 +69,7 @@ class ChatServer:
         self.run_name = run_name
         """The run for which the web UI has started this server. None for an attached server."""
         self.known_names: frozenset[str] = frozenset()
-        """Names in the last list that the server has sent. They are kept while it does not respond."""
+        """The model names the server last listed, kept while it's unreachable."""
         self._headers = {"content-type": "application/json"}
         if api_key:
             self._headers["authorization"] = f"Bearer {api_key}"
@@ -82,7 +81,7 @@ class ChatServer:
         try:
             models = _ModelListing.model_validate_json(body).data
         except ValidationError:
-            problem = f"responds to /v1/models with status {response.status_code}, and without a list of models."
+            problem = f"answered /v1/models with status {response.status_code} and no model list."
             raise ServingError(self.url, problem, "Check the route prefix in the URL.") from None
         self.known_names = frozenset(model.id for model in models)
         return models
@@ -100,7 +99,7 @@ class ChatServer:
                     headers = [header for header in response.headers.raw if header[0].lower() == b"retry-after"]
                     await send_json(send, response.status_code, await response.aread(), headers)
                 else:
-                    raise ServingError(self.url, f"responds with status {response.status_code}, and without JSON.")
+                    raise ServingError(self.url, f"responded with status {response.status_code} and no JSON.")
         except ServingError as error:
             message = make_error_body(str(error), "server_error", 502)
             if is_streaming:
@@ -118,13 +117,13 @@ class ChatServer:
         try:
             async with client, client.stream(method, url, content=body, headers=self._headers) as response:
                 if response.status_code == 401:  # clients would take this status for a wrong token of raylm ui
-                    remedy = "Start raylm ui with server_key_files=FILE, a file with a key of this server."
+                    remedy = "Start raylm ui with server_key_files=FILE, where FILE holds this server's key."
                     raise ServingError(self.url, "requires a valid API key.", remedy)
                 if response.is_redirect:
-                    raise ServingError(self.url, "responds with a redirect.", "Set servers to its final URL.")
+                    raise ServingError(self.url, "responded with a redirect.", "Set servers to its final URL.")
                 yield response
         except httpx.HTTPError as error:
-            problem = f"does not respond: {first_line(error).rstrip('.')}."
+            problem = f"isn't responding: {first_line(error).rstrip('.')}."
             raise ServingError(self.url, problem, "Check that the server is running.") from None
 
 

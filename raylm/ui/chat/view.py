@@ -1,4 +1,4 @@
-"""The view `#/chat`: the chat of raylm/pages with the models of all servers, or a way to start a server."""
+"""The `#/chat` view, which offers every server's models or a way to start a server."""
 
 from functools import partial
 
@@ -30,9 +30,9 @@ class ChatChoices(BaseModel):
     models: list[ModelChoice]
     first: str | None
     second: str | None
-    """The model of the second side, once that is shown."""
+    """The model for the comparison pane."""
     second_models: list[ModelChoice]
-    """The choices of the second side. There, the base of a run has the run's system prompt, for a fair comparison."""
+    """Choices for the comparison pane, where a base model gets its run's system prompt to keep the comparison fair."""
     is_comparing: bool
 
 
@@ -52,7 +52,7 @@ def render_chat(
     if run_name:
         run = read_chat_run(catalog.folder, run_name)
         if run is None:
-            raise NotFoundError(run_name, "is not a run in the folder of the runs.")
+            raise NotFoundError(run_name, "is not a run in the runs folder.")
         first_model = next(iter(catalog.list_serving(run)), None)
         if first_model is None:
             return _render_without_model(catalog, commands, run)

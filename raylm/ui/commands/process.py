@@ -66,7 +66,7 @@ class RunCommand:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the run has exported another model since the command started."""
+        """Whether the run has exported a newer model since the command started."""
         return read_export_time(self.spec.run) != self._export_time
 
     @property
@@ -93,7 +93,7 @@ class RunCommand:
 
     @property
     def error(self) -> str:
-        """Why a failed command has failed. Advice for the command line is only in the log."""
+        """Why the command failed. Command-line advice appears only in the log."""
         if self._process.returncode == -signal.SIGKILL:
             return "The process was killed, most likely because the machine ran out of memory."
         if error := self.report.error:

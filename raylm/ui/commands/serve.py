@@ -56,7 +56,9 @@ def serve_run(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> N
         if spec.cluster_address:
             stack.enter_context(connect_to_ray(spec.cluster_address, num_cpus=0))
         resources = _measure_resources(spec)
-        base_problem = "Both models don't fit." if spec.base else "It isn't on this machine or the Hugging Face Hub."
+        base_problem = (
+            "There's no room for both models." if spec.base else "It isn't on this machine or the Hugging Face Hub."
+        )
         for pair in list_pairs(spec, resources):
             try:
                 endpoint = stack.enter_context(run_server(configure_server(spec, pair)))

@@ -33,7 +33,7 @@ class CommandSpec(BaseModel):
     folder: Path
     run_name: str
     base: str | None
-    """Hub id or folder of the base model. None if it's anything else, such as a URL, which would get our API keys."""
+    """Hub ID or folder of the base model. None if it's anything else, such as a URL, which would get our API keys."""
     base_revision: str | None
     cluster_address: str | None
 

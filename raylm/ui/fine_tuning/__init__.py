@@ -1,6 +1,6 @@
-"""OpenAI's API for files and fine-tuning jobs. A job is `raylm train` with a YAML file that the server writes.
+"""The OpenAI-compatible files and fine-tuning API. Each job runs `raylm train` on a generated YAML file.
 
-All state is in the folder of the runs, so a job does not depend on the server that has created it:
+All state is in the runs folder, so a job does not depend on the server that created it:
 
     .raylm-ui/files/FILE_ID.json    the name and the size of an upload (uploads.py)
     .raylm-ui/files/FILE_ID/        its content

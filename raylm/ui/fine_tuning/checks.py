@@ -1,7 +1,7 @@
-"""Checks a job before it exists: everything that `raylm plan` checks, and every row of its files.
+"""Validates a job before creating it, with the `raylm plan` checks plus a pass over every row.
 
-`raylm train` finds a bad row only after it has started Ray. Here, all rows are tokenized in the thread of the request,
-so that the request can be refused. The cost: a large file delays the response, and is tokenized again by the run.
+`raylm train` only finds a bad row after starting Ray. Tokenizing all rows in the request's thread lets us reject the
+request instead. The trade-off is that a large file delays the response and is tokenized again by the run.
 """
 
 import tempfile
@@ -33,7 +33,7 @@ class CheckedRows:
 
 
 def check_rows(config: TrainConfig) -> CheckedRows:
-    """Returns the counts of the training rows. Raises the RaylmError with which `raylm train` would stop."""
+    """Returns the training row counts. Raises the same RaylmError that `raylm train` would."""
     # The page checks a job after each change, and these settings have no effect on the rows.
     ignored: dict[str, bool | set[str]] = {
         "optimizer": True,

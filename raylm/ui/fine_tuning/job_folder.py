@@ -64,7 +64,7 @@ class JobHistory:
 
     @property
     def end(self) -> JobEvent | None:
-        """The event with which the runner has ended the last attempt. None while it runs, or if it was killed."""
+        """The runner's final event for the last attempt. None if it's still running or was killed."""
         return self.find("paused", "succeeded", "failed")
 
     def find(self, *phases: JobState) -> JobEvent | None:
@@ -80,7 +80,7 @@ class JobFolder:
 
     @property
     def yaml(self) -> Path:
-        """Configuration of `raylm train`."""
+        """Configuration for `raylm train`."""
         return self.path / "job.yaml"
 
     @property
@@ -93,11 +93,11 @@ class JobFolder:
         return self.path / f"attempt-{attempt}.log"
 
     def locate_run(self, record: JobRecord) -> RunDir:
-        """Returns the run directory, which is in the folder of the runs: the parent of `.raylm-ui/jobs`."""
+        """Returns the run directory, which is in the runs folder: the parent of `.raylm-ui/jobs`."""
         return RunDir(self.path.parents[2] / record.run_name)
 
     def list_others(self) -> "list[JobFolder]":
-        """Returns the other jobs in the folder of the runs."""
+        """Returns the other jobs in the runs folder."""
         return [folder for folder in list_job_folders(self.path.parent) if folder != self]
 
     def read_record(self) -> JobRecord:
@@ -149,5 +149,5 @@ def _describe_error(exit_code: int | None, log: str) -> str:
     if messages:
         return str(messages[-1]).strip()
     if exit_code is None or exit_code == -signal.SIGKILL:
-        return "The job was killed, for example for lack of memory. Resume it to continue from its last checkpoint."
-    return f"`raylm train` has ended with exit code {exit_code}: {last_line(log)}"
+        return "The job was killed, possibly because it ran out of memory. Resume it from its last checkpoint."
+    return f"`raylm train` failed with exit code {exit_code}: {last_line(log)}"

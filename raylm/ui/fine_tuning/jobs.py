@@ -1,4 +1,4 @@
-"""Creates, reads, pauses, resumes and cancels jobs. All functions block, and keep no state of a job in memory."""
+"""Creates, reads, pauses, resumes and cancels jobs. All functions block, and none keeps job state in memory."""
 
 import itertools
 import re
@@ -49,7 +49,7 @@ _EXIT_WAIT_S = 10
 
 @dataclass(frozen=True, slots=True)
 class FineTuneJob:
-    """A job at the time when it was read. end: why its last attempt has ended; None while it is active."""
+    """A snapshot of a job. end: why its last attempt ended; None while it's active."""
 
     folder: JobFolder
     record: JobRecord
@@ -69,17 +69,17 @@ class FineTuneJob:
 
     @property
     def error(self) -> str:
-        """The error that has ended the last attempt, or ""."""
+        """The error that ended the last attempt, or ""."""
         return self.end.error if self.end else ""
 
     @property
     def run(self) -> RunDir:
-        """The run directory. It is empty until the training starts."""
+        """The run directory, which is empty until training starts."""
         return self.folder.locate_run(self.record)
 
     @property
     def is_superseded(self) -> bool:
-        """Whether the command line has continued or replaced the run after the job has ended."""
+        """Whether the run was resumed or replaced from the command line after the job ended."""
         attempts = read_attempts(self.run.path)
         return bool(self.end and attempts and attempts[-1].time > self.end.time)
 
@@ -104,14 +104,14 @@ def find_job(config: UiConfig, job_id: str) -> FineTuneJob:
 
 
 def find_job_of_run(config: UiConfig, run_name: str) -> FineTuneJob | None:
-    """Returns the job that has this run directory, or None for a run that was started in another way."""
+    """Returns the job that owns a run directory, or None if the run was started some other way."""
     folders = (folder for folder in _list_folders(config) if folder.read_record().run_name == run_name)
     return next((_read_job(config, folder) for folder in folders), None)
 
 
 def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
-    """Returns a run directory that does not exist. Its name is also that of the model, so no other job and no base
-    model has it."""
+    """Returns an unused run directory. Its name doubles as the model name, so it can't clash with another job or a base
+    model."""
     wanted = re.sub(r"[^A-Za-z0-9_-]+", "-", request.suffix or "").strip("-_")
     wanted = wanted or re.sub(r"[^a-z0-9]+", "-", f"{derive_model_name(request.model)}-{request.objective}".lower())
     taken = {folder.read_record().run_name for folder in _list_folders(config)}

@@ -1,4 +1,4 @@
-"""Starts the runner of a job (runner.py): as a Ray job on a cluster, and otherwise as a detached process."""
+"""Starts a job's runner (runner.py) as a Ray job on a cluster, or otherwise as a detached process."""
 
 import shlex
 import subprocess
@@ -21,8 +21,8 @@ _TIMEOUT_S = 120
 
 
 def start_process(job: JobFolder, attempt: int, lock: IO[str]) -> None:
-    """Starts a process that outlives the server. lock: the locked file of the job, which the process inherits, so that
-    it is never free in between. Raises OSError."""
+    """Starts a process that outlives the server. lock: the job's lock file, which the process inherits so that it's
+    never released in between. Raises OSError."""
     with job.locate_log(attempt).open("ab") as log:
         process = subprocess.Popen(
             [*_build_command(job, attempt), f"--lock={lock.fileno()}"],
@@ -86,5 +86,5 @@ def _find_end(name: str) -> str | None:
     jobs = JobSubmissionClient(ray.get_runtime_context().gcs_address).list_jobs()
     job = next((job for job in jobs if job.submission_id == name), None)
     if job is None:
-        return "The cluster does not know this job. It may have been restarted."
+        return "The cluster has no record of this job and may have been restarted."
     return str(job.message or job.status) if job.status.is_terminal() else None

@@ -1,4 +1,4 @@
-"""Uploads and jobs as the objects of OpenAI's API. The types are those of the `openai` package."""
+"""Converts uploads and jobs to OpenAI API objects, using the `openai` package's types."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence

@@ -17,7 +17,7 @@ RECIPES: dict[RecipeName, str] = {
     "lisa": "LISA: a few layers at a time",
     "full": "Full: all weights",
 }
-"""Recipe -> its label on the page."""
+"""Recipe -> its label in the web UI."""
 LORA_RECIPES = ("lora", "qlora")
 MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3.5-4B": "lora",
@@ -27,7 +27,7 @@ MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3-30B-A3B": "qlora",
     "Qwen/Qwen3.5-27B": "qlora",
 }
-"""Model of examples/recipes -> the recipe with which it fits on one GPU."""
+"""Model in examples/recipes -> the recipe that fits it on one GPU."""
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_SEQ_LEN = 2048
 
@@ -38,7 +38,7 @@ def list_models(config: UiConfig) -> tuple[str, ...]:
 
 
 def get_default_recipe(model: str) -> RecipeName:
-    """Returns the recipe of a job that names none."""
+    """Returns the recipe to use when a job doesn't specify one."""
     return MODEL_RECIPES.get(model, "lora")
 
 

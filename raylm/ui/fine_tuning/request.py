@@ -1,7 +1,7 @@
-"""The request that creates a job: OpenAI's fields, and a closed set of raylm's own.
+"""The request that creates a job: OpenAI's fields plus a fixed set of raylm extensions.
 
-No field is a setting of `raylm train`. settings.py decides which settings follow from them, so a request cannot name
-code, paths or environment variables.
+Fields are never passed straight to `raylm train`. settings.py derives the settings from them, so a request can't refer
+to code, paths or environment variables.
 """
 
 from typing import Annotated, Literal, Self, TypeVar
@@ -49,7 +49,7 @@ class SupervisedOptions(_ClosedModel):
     batch_size: _OrAuto[_Count] = None
     """Rows per step."""
     learning_rate_multiplier: _OrAuto[_Factor] = None
-    """Factor of raylm's default learning rate for the recipe and the objective."""
+    """Multiplies raylm's default learning rate for the recipe and objective."""
 
 
 class DpoOptions(SupervisedOptions):
@@ -77,7 +77,7 @@ class JobMethod(_ClosedModel):
     def check_section(self) -> Self:
         other = "supervised" if self.type == "dpo" else "dpo"
         if getattr(self, other):
-            raise ValueError(f"type={self.type} excludes {other}. Remove it")
+            raise ValueError(f"type={self.type} can't be combined with {other}. Remove it")
         return self
 
     @property
@@ -117,7 +117,7 @@ class JobRequest(_ClosedModel):
         """Columns of a list are joined, so repetitions would multiply the size of the rows."""
         for names in columns.values():
             if isinstance(names, list) and len(set(names)) < len(names):
-                raise ValueError("a list names a column twice. Remove the repetition")
+                raise ValueError("a list names a column twice. Remove the duplicate")
         return columns
 
     @field_validator("integrations")
@@ -130,13 +130,13 @@ class JobRequest(_ClosedModel):
     @model_validator(mode="after")
     def check_exclusions(self) -> Self:
         if self.hyperparameters and self.method and self.method.hyperparameters:
-            raise ValueError("hyperparameters excludes the hyperparameters in method. Remove one of them")
+            raise ValueError("hyperparameters can't be combined with the hyperparameters in method. Remove one of them")
         if self.learning_rate and self.options.learning_rate_multiplier:
-            raise ValueError("learning_rate excludes learning_rate_multiplier. Remove one of them")
+            raise ValueError("learning_rate can't be combined with learning_rate_multiplier. Remove one of them")
         if self.lora_rank and self.recipe and self.recipe not in LORA_RECIPES:
-            raise ValueError(f"recipe={self.recipe} excludes lora_rank. Remove one of them")
+            raise ValueError(f"recipe={self.recipe} can't be combined with lora_rank. Remove one of them")
         if self.eval_ratio and self.validation_file:
-            raise ValueError("eval_ratio excludes validation_file. Remove one of them")
+            raise ValueError("eval_ratio can't be combined with validation_file. Remove one of them")
         return self
 
     @property

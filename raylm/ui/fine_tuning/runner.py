@@ -1,7 +1,7 @@
-"""The process of an attempt of a job: waits for its turn, runs `raylm train`, and records how it has ended.
+"""Runs one attempt of a job: waits its turn, runs `raylm train` and records the outcome.
 
-It is the entry point of a Ray job, or a detached process (launch.py). It reads requests to stop from the history of the
-job, so any server can stop it, from any node. It stops the training with SIGTERM, which writes a checkpoint.
+This is the entry point of a Ray job or detached process (launch.py). It watches the job's history for stop requests, so
+any server on any node can stop it. Training is stopped with SIGTERM, which triggers a checkpoint.
 """
 
 import argparse
@@ -25,7 +25,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("attempt", type=int)
-    parser.add_argument("--lock", type=int, help="descriptor of the locked file of the job; missing in a Ray job")
+    parser.add_argument("--lock", type=int, help="file descriptor of the job's lock; omitted in a Ray job")
     options = parser.parse_args()
     job = JobFolder(options.folder)
     if options.lock is not None:
@@ -67,7 +67,7 @@ def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
 
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:
-    run = job.locate_run(job.read_record())  # not that of the YAML file, if the folder of the runs was copied
+    run = job.locate_run(job.read_record())  # not that of the YAML file, if the runs folder was copied
     command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml), f"run.dir={json.dumps(str(run.path))}"]
     if attempt > 1:
         command.append("training.resume=auto")

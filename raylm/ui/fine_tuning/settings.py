@@ -1,4 +1,4 @@
-"""Turns the request of a job into the YAML file of `raylm train`, and checks it with all rows of its files."""
+"""Turns a job request into a `raylm train` YAML file and validates it against every uploaded row."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,7 +42,7 @@ class CheckedJob:
 def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
     """Returns the settings of a request. Writes no files.
 
-    Raises RaylmError with the message of the command line, in which uploads have the names that the client has sent.
+    Raises RaylmError with the CLI's message, referring to uploads by their original file names.
     """
     _check_limits(config, request)
     store = UploadStore(Path(config.folder))
@@ -60,11 +60,11 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
 def _check_limits(config: UiConfig, request: JobRequest) -> None:
     models = list_models(config)
     if request.model not in models:
-        problem = f"{request.model!r} is not one of the models of this server."
+        problem = f"{request.model!r} isn't available on this server."
         raise ConfigError("model", problem, suggest_name(request.model, models))
     num_cores = count_cores()
     if config.cluster_address is None and request.num_workers > num_cores:
-        raise ConfigError("cluster.num_workers", "is more than this machine has cores.", f"Use at most {num_cores}.")
+        raise ConfigError("cluster.num_workers", "exceeds this machine's core count.", f"Use at most {num_cores}.")
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:

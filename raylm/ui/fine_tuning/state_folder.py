@@ -1,4 +1,4 @@
-"""The hidden folder with uploads and jobs: its paths, its ids and its lock."""
+"""Paths, IDs and locking for the hidden folder that holds uploads and jobs."""
 
 import math
 import re
@@ -22,12 +22,12 @@ def create_id(prefix: str) -> str:
 
 
 def is_id(text: str, prefix: str) -> bool:
-    """Returns whether a text has the form of `create_id`. Only such a text may become a part of a path."""
+    """Returns whether a string has `create_id`'s format, and so is safe to use in a path."""
     return re.fullmatch(rf"{prefix}-[0-9a-f]{{16}}", text) is not None
 
 
 def has_no_link(path: Path, folder: Path) -> bool:
-    """Returns whether a path below the folder of the runs contains no link, which could lead out of the folder."""
+    """Returns whether a path in the runs folder is free of symlinks, which could point outside it."""
     return path.resolve() == folder.resolve() / path.relative_to(folder)
 
 

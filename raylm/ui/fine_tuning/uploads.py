@@ -14,7 +14,7 @@ from raylm.ui.folder import NotFoundError
 from raylm.utils.files import write_atomically
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json")
-"""File types of uploads. Compressed and columnar files are missing, because their rows can exceed any size limit."""
+"""Allowed file types. Compressed and columnar files are left out because they can expand past any size limit."""
 _ID_PREFIX = "file"
 _MAX_STEM_CHARS = 60
 
@@ -24,13 +24,13 @@ class Upload(BaseModel):
 
     id: str
     filename: str
-    """Name that the client has sent. It is only shown."""
+    """The client's file name, used only for display."""
     num_bytes: int
     created_at: float
 
     @property
     def stored_name(self) -> str:
-        """Name on the disk. It has no character with a meaning in a setting, such as `/`, `$`, `~` and `*`."""
+        """The name on disk, without characters that are special in settings, such as `/`, `$`, `~` and `*`."""
         name = PurePosixPath(self.filename)
         stem = re.sub(r"[^\w-]+", "_", name.stem)[:_MAX_STEM_CHARS].strip("_") or "upload"
         return stem + (name.suffix.lower() or ".jsonl")  # OpenAI's client calls a stream `upload`
@@ -50,11 +50,11 @@ class UploadStore:
         content.seek(0)
         upload = Upload(id=create_id(_ID_PREFIX), filename=filename, num_bytes=num_bytes, created_at=time.time())
         if not upload.stored_name.endswith(SUFFIXES):
-            raise DataError(filename, "has a file type that cannot be uploaded.", f"Use {', '.join(SUFFIXES)}.")
+            raise DataError(filename, "has an unsupported file type.", f"Use {', '.join(SUFFIXES)}.")
         if not num_bytes:
             raise DataError(filename, "is empty.")
         if num_bytes > max_mib * 2**20:
-            raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a part of it.")
+            raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a smaller file.")
         path = self.locate(upload)
         try:
             path.parent.mkdir(mode=0o700, parents=True)

@@ -1,1 +1,1 @@
-"""The page `#/new`: from an upload to a job. It sends the requests of OpenAI's API (ui/fine_tuning/)."""
+"""The New run form (`#/new`), which turns an upload into a job through the fine-tuning API (ui/fine_tuning/)."""

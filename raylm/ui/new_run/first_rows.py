@@ -1,4 +1,4 @@
-"""The first rows of an upload, and a suggestion for its columns and its objective."""
+"""Reads an upload's first rows and suggests column roles and an objective."""
 
 import json
 from contextlib import suppress
@@ -64,8 +64,8 @@ def read_upload_start(path: Path) -> FirstRows:
     rows = [value for value in values if isinstance(value, dict)]
     names_in_file = list(dict.fromkeys(name for row in rows for name in row))
     if len(names_in_file) > _MAX_COLUMNS:  # the time of a suggestion grows with the square of their number
-        problem = f"has {len(names_in_file):,} columns, but the page can show {_MAX_COLUMNS}."
-        raise DataError(path.name, problem, "Remove those that are not needed, and upload it again.")
+        problem = f"has {len(names_in_file):,} columns, but the web UI can only show {_MAX_COLUMNS}."
+        raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
     parsed_rows = _parse_first_rows(path)
     suggestion = suggest_columns(rows) if rows and not parsed_rows else {}
     roles = {}

@@ -119,7 +119,7 @@ class NewRunForm extends HTMLElement {
     preview.ariaBusy = plan.ariaBusy = false
     const isValid = preview.querySelector(".yaml") !== null
     this.fields.start.disabled = !isValid
-    if (!isValid) return this.#showNote("plan", "The preview has an error.")
+    if (!isValid) return this.#showNote("plan", "Fix the error in the preview first.")
     this.#showNote("plan", "Estimating steps, time and memory…")
     const memory = this.fields.gpu_memory_gib.value
     await showFragment(plan, memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan", {json, signal})

@@ -1,6 +1,6 @@
-"""Runs `raylm plan` for the page.
+"""Runs `raylm plan` for the web UI.
 
-It has its own process, because it measures the device, and would keep a CUDA context and its memory in the server.
+It runs in a subprocess, because measuring the device would leave a CUDA context and its memory in the server.
 """
 
 import subprocess
@@ -36,7 +36,7 @@ def compute_plan(yaml: str, gpu_memory_gib: float | None) -> "Plan":
         try:
             process = subprocess.run(command, capture_output=True, text=True, cwd=folder, timeout=_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            raise ConfigError("raylm plan", f"has not finished within {_TIMEOUT_S} s.", "Try again.") from None
+            raise ConfigError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.") from None
     if process.returncode not in (0, _DOES_NOT_FIT):
         raise ConfigError("raylm plan", last_line(process.stderr).removeprefix("error: "))
     return TypeAdapter(Plan).validate_json(process.stdout)

@@ -1,4 +1,4 @@
-"""The view `new`, and the parts that new_run.js loads into it. None of them writes to the folder of the runs."""
+"""The view `new`, and the parts that new_run.js loads into it. None of them writes to the runs folder."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The checks of the headers `Host` and `Origin`, which keep other websites in the user's browser away from the server.
+"""Checks the `Host` and `Origin` headers so that other websites in the user's browser can't reach the server.
 
 Other pages, even on another port of this machine, send their own `Origin`, so it must match `Host` including the port.
 """
@@ -21,6 +21,6 @@ def describe_address_problem(headers: Headers, config: UiConfig) -> str | None:
     for origin in headers.getlist("origin"):
         if origin.lower() not in allowed_origins:
             return (
-                f"The origin {origin} is not allowed. If a reverse proxy has this address, add it to allowed_origins."
+                f"The origin {origin} is not allowed. If it's your reverse proxy's address, add it to allowed_origins."
             )
     return None

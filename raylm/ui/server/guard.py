@@ -1,6 +1,6 @@
-"""Access control of `raylm ui`: one ASGI middleware around all routes, so that a new route is protected too.
+"""Access control for the web UI. One ASGI middleware wraps every route, so new routes are protected by default.
 
-`AdmissionMiddleware` of the servers is not used, because it reads each body into memory, and uploads are large.
+The model servers' `AdmissionMiddleware` isn't used because it reads each body into memory, and uploads are large.
 """
 
 from dataclasses import dataclass
@@ -46,8 +46,8 @@ _DEFAULT_LIMIT = _BodyLimit(2**20, "The request body is larger than 1 MiB.")
 
 
 class AccessGuard:
-    """Refuses requests with a foreign host or origin, without the token, that change something although `read_only` is
-    set, or whose body is too large. Adds security headers to all responses.
+    """Rejects requests with a foreign host or origin, no valid token or an oversized body, as well as writes in
+    `read_only` mode. Adds security headers to every response.
 
     key: the digest of the token.
     """
@@ -91,11 +91,13 @@ class AccessGuard:
             return make_error_response(403, problem)
         authorization = headers.get("authorization", "").encode("latin-1")
         if request not in _OPEN_REQUESTS and find_key([self._key], authorization) is None:
-            message = "The token of raylm ui is missing or wrong. Without token_file, it changes at each start."
+            message = "The web UI token is missing or wrong. It changes on every restart unless token_file is set."
             return make_error_response(401, message, headers={"www-authenticate": 'Bearer realm="raylm ui"'})
         method, _ = request
         if self._config.read_only and method not in ("GET", "HEAD") and request != _CHAT_REQUEST:
-            return make_error_response(403, "This page is read-only. The operator can start it without --read-only.")
+            return make_error_response(
+                403, "This web UI is read-only. The operator can restart it without --read-only."
+            )
         length = headers.get("content-length", "")
         if length.isdecimal() and int(length) > limit.max_bytes:
             return make_error_response(413, limit.refusal)

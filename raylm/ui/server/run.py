@@ -1,7 +1,7 @@
-"""`raylm.serve_ui`: runs the page in uvicorn for the duration of a block.
+"""Implements `raylm.serve_ui`, which runs the web UI in uvicorn inside a `with` block.
 
-With its own thread, the server also works in a notebook, whose event loop is already running, and uvicorn leaves the
-handlers of signals unchanged.
+The server gets its own thread, so it works in notebooks, where an event loop is already running, and uvicorn leaves
+signal handlers alone.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ _GRACE_S = 2
 
 @dataclass(frozen=True, slots=True)
 class UiEndpoint(ReadableResult):
-    """A running `raylm ui`. `print` does not show its token.
+    """A running web UI. Printing it doesn't reveal the token.
 
     Example:
         with raylm.serve_ui("runs") as page:
@@ -52,14 +52,14 @@ class UiEndpoint(ReadableResult):
     url: str
     """`http://HOST:PORT`. OpenAI clients use `url + "/v1"`."""
     folder: str
-    """Absolute path of the folder with the runs."""
+    """Absolute path of the runs folder."""
     token: str = field(repr=False)
-    """The API key of OpenAI clients."""
+    """The access token, which OpenAI clients use as their API key."""
     _is_running: Callable[[], bool] = field(repr=False)
 
     @property
     def login_url(self) -> str:
-        """Address for a browser. It contains the token, in the part that a browser does not send."""
+        """URL to open in a browser. It carries the token in the fragment, which browsers never send."""
         return f"{self.url}/#token={quote(self.token, safe='')}"
 
     def wait(self) -> None:
@@ -71,7 +71,7 @@ class UiEndpoint(ReadableResult):
 
 @contextmanager
 def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
-    """Serves the page until the block ends, which ctrl-c and SIGTERM cause too. Runs that it has started continue.
+    """Serves the web UI until the block exits, including on Ctrl-C or SIGTERM. Training runs keep going.
 
     Raises ConfigError, RunDirError, ClusterError or ServingError.
     """
@@ -81,7 +81,9 @@ def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
 
         check_tls(config.tls_cert_file, config.tls_key_file)
     elif config.host not in LOOPBACK:
-        logger.warning("host %s has no TLS, so the network can read the token: set tls_cert_file", config.host)
+        logger.warning(
+            "host %s has no TLS, so anyone on the network can read the token: set tls_cert_file", config.host
+        )
     token = load_token(config.token_file)
     # clean_up_processes is only for its handler of SIGTERM. No process is recorded, so none is killed.
     with (
@@ -125,7 +127,7 @@ def _run_uvicorn(config: UiConfig, token: str) -> Iterator[UiEndpoint]:
         try:
             while not server.started:
                 if not thread.is_alive():
-                    raise ServingError(url, "did not start.", "The log above has the reason.")
+                    raise ServingError(url, "did not start.", "See the log above for details.")
                 time.sleep(0.01)
             yield UiEndpoint(url, config.folder, token, thread.is_alive)
         finally:
@@ -141,7 +143,7 @@ def _is_not_cancellation(record: logging.LogRecord) -> bool:
 def _prepare_folder(config: UiConfig) -> None:
     """Creates the folder unless `read_only` is set. Raises ConfigError or RunDirError if it cannot be used."""
     folder = Path(config.folder)
-    remedy = "Name the folder that contains the runs."
+    remedy = "Pass the folder that contains your runs."
     if os.path.isfile(folder):
         raise ConfigError(config.folder, "is a file.", remedy)
     if not config.read_only:
@@ -165,6 +167,6 @@ def _has_cluster(address: str | None) -> bool:
     if not has_started_ray():
         return True
     if address not in (None, "auto", "local"):
-        problem = "cannot be used, because this process has already started a Ray of its own."
+        problem = "cannot be used, because this process has already started its own Ray instance."
         raise ClusterError(f"Ray cluster {address}", problem, "Call raylm.connect(address) before other functions.")
     return False

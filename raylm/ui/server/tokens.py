@@ -1,6 +1,6 @@
-"""The token of `raylm ui`.
+"""The web UI's access token.
 
-No environment variable can set it: runs would inherit the variable, and Ray logs the variables of a job.
+It can't be set through an environment variable, because runs would inherit it and Ray logs each job's variables.
 """
 
 import logging
@@ -20,7 +20,7 @@ _BEARER_TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*")  # RFC 6750, section 2.1
 
 
 def load_token(file: str | None) -> str:
-    """Returns the token in a file, or a new one. A file that does not exist is created, for its owner only.
+    """Returns the token from a file, or a new one. A missing file is created with owner-only permissions.
 
     Raises ConfigError if the file cannot be used or its token is weak. The message does not contain the token.
     """
@@ -34,8 +34,8 @@ def load_token(file: str | None) -> str:
                 stream.write(f"{_generate_token()}\n")
         token = path.read_text(encoding="utf-8-sig", errors="replace").strip()
     except OSError as error:
-        raise ConfigError(where, f"cannot be used: {error.strerror}.", "Name a file in an existing folder.") from None
-    remedy = "Name a file that does not exist, and raylm writes a random token to it."
+        raise ConfigError(where, f"cannot be used: {error.strerror}.", "Choose a file in an existing folder.") from None
+    remedy = "Choose a new file name, and raylm will write a random token to it."
     if len(token) < _MIN_LENGTH or len(set(token)) < _MIN_DIFFERENT_CHARACTERS:
         raise ConfigError(where, f"has a weak token: it needs at least {_MIN_LENGTH} random characters.", remedy)
     if not _BEARER_TOKEN.fullmatch(token):

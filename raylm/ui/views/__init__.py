@@ -1,1 +1,1 @@
-"""The views of runs, sweeps and evaluations. They only read the operator's folder."""
+"""Read-only views of runs, sweeps and evaluations."""

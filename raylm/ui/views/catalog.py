@@ -1,4 +1,4 @@
-"""Finds the runs, sweeps and evaluations in the operator's folder, and remembers what it has read."""
+"""Finds and caches the runs, sweeps and evaluations in the runs folder."""
 
 import os
 import threading
@@ -86,7 +86,7 @@ class Catalog:
             links = [Path(entry.path) for entry in entries if entry.is_symlink() and entry.is_file()]
         for link in links:
             if not link.resolve().is_relative_to(self.folder):
-                raise NotFoundError(name, f"has a link, {link.name}, that leads out of the folder of the runs.")
+                raise NotFoundError(name, f"has a link, {link.name}, that leads out of the runs folder.")
         return path
 
     def read_series(self, name: str) -> dict[str, Series]:
@@ -95,7 +95,7 @@ class Catalog:
         return self._series.get(path, _read_version(path / METRICS_FILE), lambda: read_series(path))
 
     def summarize_run(self, name: str) -> RunSummary | None:
-        """Returns None for a run that has not begun. Raises RaylmError."""
+        """Summarizes a run. Returns None if it hasn't started. Raises RaylmError."""
         path = self.locate("run", name)
         if not (path / CONFIG_FILE).is_file():
             return None
@@ -104,7 +104,7 @@ class Catalog:
         return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
 
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
-        """Returns None for a report.json of another program."""
+        """Summarizes an evaluation. Returns None if another program wrote the report.json."""
         try:
             report = read_evaluation_report(self.locate("evaluation", name))
         except RaylmError:

@@ -6,7 +6,7 @@ from raylm.ui.fine_tuning.jobs import FineTuneJob
 
 
 def name_job_state(job: FineTuneJob) -> str:
-    """Returns the state of a job in the words of the page, whose button for `pause` is Stop."""
+    """Returns a job's state in the web UI's terms, where `pause` is called Stop."""
     return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
 
 

@@ -266,7 +266,7 @@ def test_one_line_and_yaml_templates(tmp_path: Path, tokenizer: Any) -> None:
         ("usr: x", r"unknown key usr. Did you mean user\?"),
         ("user: x\nheader: y", "user='x' is not valid"),
         ("user: '{content}'", "header is missing"),
-        ("[1]", "is a mapping"),
+        ("[1]", "must be a mapping"),
         ("a: [", "not valid YAML"),
         ("base: qwen3\ntools: {each: x, eac: x}", r"unknown key tools.eac. Did you mean tools.each\?"),
     ],

@@ -171,8 +171,16 @@ def test_named_modules_are_never_replaced_by_the_experts(published: Published, m
     [
         ("qwen3_tied", ["lora.expert_rank=auto"], "has no experts that LoRA can train"),
         ("qwen3_moe", ["lora.target_modules=[q_proj,up_proj]"], "up_proj match no linear.*lora.expert_rank=auto"),
-        ("qwen3_moe", ["lora.expert_rank=2", "lora.dropout=0.1"], "lora.expert_rank excludes lora.dropout"),
-        ("qwen3_moe", ["lora.expert_rank=2", "lora.use_dora=true"], "lora.expert_rank excludes lora.use_dora"),
+        (
+            "qwen3_moe",
+            ["lora.expert_rank=2", "lora.dropout=0.1"],
+            "lora.expert_rank can't be combined with lora.dropout",
+        ),
+        (
+            "qwen3_moe",
+            ["lora.expert_rank=2", "lora.use_dora=true"],
+            "lora.expert_rank can't be combined with lora.use_dora",
+        ),
         ("qwen3_moe", ["lora.expert_alpha=2"], "lora.expert_alpha has no effect"),
         ("qwen3_moe", ["lora.expert_rank=2", "optimizer.name=soap"], "all expert adapters in a layer as one"),
         ("qwen3_moe", ["lora.expert_rank=2", "lora.rank_pattern={'.*_proj': 8}"], r"matches .*experts\.gate_up_proj"),

@@ -255,9 +255,9 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
     [
         ("metrics.report_to=[comet]", "metrics.report_to.0='comet' is not valid"),
         ("metrics.report_to=[wandb, wandb]", "metrics.report_to: has a duplicate entry"),
-        ("metrics.wandb.mode=offline", r"section metrics.wandb needs wandb in metrics.report_to. Add it"),
+        ("metrics.wandb.mode=offline", r"metrics.wandb section needs wandb in metrics.report_to. Add it"),
         ("metrics.tensorboard=false", "unknown key metrics.tensorboard"),
-        ("metrics.project=a/b", "the name of a project cannot contain '/'"),
+        ("metrics.project=a/b", "a project name cannot contain '/'"),
     ],
 )
 def test_settings_that_do_not_fit_are_refused(tmp_path: Path, override: str, message: str) -> None:

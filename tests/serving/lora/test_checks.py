@@ -141,5 +141,5 @@ def test_the_classes_without_lora_are_those_of_vllm() -> None:
 
 
 def test_adapter_excludes_adapters() -> None:
-    with pytest.raises(ValueError, match="adapter excludes adapters"):
+    with pytest.raises(ValueError, match="adapter can't be combined with adapters"):
         ServeArgs(model="m", adapter="/a", adapters="/b")

@@ -77,5 +77,5 @@ def test_an_evaluation_without_any_reward_selects_no_checkpoint(tiny_model_dir: 
 
 
 def test_rewards_without_data_eval_are_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"measures the reward of completions for data\.eval\. Set data\.eval"):
+    with pytest.raises(ConfigError, match=r"only scores completions for data\.eval\. Set data\.eval"):
         make_config(tiny_model_dir, tmp_path / "run", "rollout.rewards=r.py:f")

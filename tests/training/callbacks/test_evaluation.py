@@ -38,7 +38,7 @@ def test_evaluation_sets_are_named_after_their_files(sources: Any, names: tuple[
 
 
 def test_two_evaluation_sets_of_one_name_are_refused() -> None:
-    with pytest.raises(ConfigError, match="eval has two datasets with the name test"):
+    with pytest.raises(ConfigError, match="eval has two datasets named test"):
         load_config(DataConfig, {"train": "t", "eval": ["a/test.json", "b/test.json"]})
 
 
@@ -114,7 +114,10 @@ def test_minutes_count_the_time_of_steps() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        (["training.eval_interval_steps=5", "training.evals_per_epoch=2"], "evals_per_epoch excludes eval_interval_st"),
+        (
+            ["training.eval_interval_steps=5", "training.evals_per_epoch=2"],
+            "evals_per_epoch can't be combined with eval_interval_st",
+        ),
         (["checkpoint.interval_steps=5", "checkpoint.interval_minutes=2"], "set interval_steps=null"),
         (["training.evals_per_epoch=2"], r"need data\.eval\. Set data\.eval or data\.eval_ratio"),
     ],

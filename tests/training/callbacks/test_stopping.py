@@ -293,7 +293,7 @@ def test_patience_needs_evaluations() -> None:
     load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05})
     with pytest.raises(ConfigError, match=r"need data\.eval"):
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0})
-    with pytest.raises(ConfigError, match=r"eval_ratio excludes eval"):
+    with pytest.raises(ConfigError, match=r"eval_ratio can't be combined with eval"):
         load_config(TrainConfig, {}, base | {"data.eval_ratio": 0.05, "data.eval": "e.json"})
 
 

@@ -41,7 +41,7 @@ def test_models_and_settings_that_cannot_be_split_are_refused(tiny_model_dir: Pa
     for settings, problem in (
         (("training.sequence_parallel_size=2",), "does not divide cluster.num_workers"),
         (two, "needs model.attention=segments"),
-        ((*two, "model.attention=segments", "loss.neftune_alpha=1"), "excludes .*neftune_alpha"),
+        ((*two, "model.attention=segments", "loss.neftune_alpha=1"), "can't be combined with .*neftune_alpha"),
     ):
         with pytest.raises(ConfigError, match=problem):
             make_config(tiny_model_dir, tmp_path, *settings)

@@ -30,7 +30,7 @@ def test_a_name_of_two_servers_needs_the_address(
     assert [ask(client, name) for name in names] == [(first.url, "small"), (second.url, "large"), (second.url, "small")]
     assert ask(client, "small") == (
         400,
-        f"model small: several servers have it. Set model to {names[0]} or {names[2]}.",
+        f"model small: is available on several servers. Set model to {names[0]} or {names[2]}.",
     )
     first.responses["models"] = Response(status_code=503)
     assert ask(client, "small")[0] == 400

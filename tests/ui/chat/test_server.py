@@ -41,12 +41,12 @@ def test_an_unreachable_server_does_not_hide_the_others(first: ScriptedServer) -
     client = TestClient(create_app(UiConfig(servers=(absent, first.url))))
     listing = client.get("/v1/models").json()
     assert listing["data"] == first.cards
-    assert listing["warnings"][0].startswith(f"{absent}: does not respond")
+    assert listing["warnings"][0].startswith(f"{absent}: isn't responding")
     page = client.get("/views/chat").text
-    assert f"{absent}: does not respond" in page
+    assert f"{absent}: isn't responding" in page
     assert "<chat-panel" in page
     assert client.post(CHAT, json=REQUEST).status_code == 200
-    assert f"{absent}: does not respond" in client.post(CHAT, json={**REQUEST, "model": "other"}).text
+    assert f"{absent}: isn't responding" in client.post(CHAT, json={**REQUEST, "model": "other"}).text
 
 
 def test_failures_of_a_server_have_status_502(
@@ -54,8 +54,8 @@ def test_failures_of_a_server_have_status_502(
 ) -> None:
     failures = {
         "requires a valid API key. Start raylm ui with server_key_files": JSONResponse({"error": "s3cret"}, 401),
-        "responds with a redirect": RedirectResponse(second.url + CHAT),
-        "responds with status 200, and without JSON": HTMLResponse("<script>s3cret</script>"),
+        "responded with a redirect": RedirectResponse(second.url + CHAT),
+        "responded with status 200 and no JSON": HTMLResponse("<script>s3cret</script>"),
     }
     for message, failure in failures.items():
         first.responses["chat/completions"] = failure
@@ -78,7 +78,7 @@ def test_a_broken_stream_ends_with_an_error(client: TestClient, first: ScriptedS
     lines = client.post(CHAT, json=request).text.split("\n\n")
     *_, content, last = [json.loads(line.removeprefix("data: ")) for line in lines if line]
     assert content["choices"][0]["delta"] == {"content": "break"}
-    assert last["error"]["message"].startswith(f"{first.url}: does not respond")
+    assert last["error"]["message"].startswith(f"{first.url}: isn't responding")
 
 
 def test_a_disconnect_aborts_the_request(app: FastAPI, first: ScriptedServer) -> None:
@@ -97,9 +97,9 @@ def test_a_disconnect_aborts_the_request(app: FastAPI, first: ScriptedServer) ->
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"servers": "127.0.0.1:8000"}, "is not the URL of a server. Write it as http://127.0.0.1:8000"),
-        ({"servers": "http://me:s3cret@host"}, "^(?!.*s3cret).*is not the URL of a server"),
-        ({"servers": "http://host", "server_key_files": ["none", "none"]}, "has another length than servers"),
+        ({"servers": "127.0.0.1:8000"}, "is not a server URL. Use the form http://127.0.0.1:8000"),
+        ({"servers": "http://me:s3cret@host"}, "^(?!.*s3cret).*is not a server URL"),
+        ({"servers": "http://host", "server_key_files": ["none", "none"]}, "doesn't match the number of servers"),
         ({"servers": "http://host", "server_key_files": "/absent"}, "/absent: cannot be read"),
     ],
 )

@@ -143,7 +143,7 @@ def test_system_prompts_thinking_and_aborts_in_a_browser(app: FastAPI, first: Sc
         assert [each["content"] for each in first.bodies[-1]["messages"]] == contents
         assert set(first.bodies[-1]) == {"model", "messages", "stream"}
         send("break")
-        assert "does not respond" in page.get_by_role("alert").inner_text()
+        assert "isn't responding" in page.get_by_role("alert").inner_text()
 
         page.get_by_role("button", name="Compare").click()
         assert page.get_by_label("Second model").input_value() == "small"

@@ -38,7 +38,7 @@ def test_the_name_of_a_file_is_never_a_path_a_pattern_or_a_variable(tmp_path: Pa
 def test_other_files_are_refused_and_not_stored(tmp_path: Path) -> None:
     with open_api(tmp_path, max_upload_mib=1) as api:
         for name in ("a.parquet", "a.jsonl.gz", "a.py", "a.yaml", "a.$HOME"):
-            with pytest.raises(openai.BadRequestError, match="file type that cannot be uploaded"):
+            with pytest.raises(openai.BadRequestError, match="unsupported file type"):
                 api.upload("a\n", name)
         with pytest.raises(openai.BadRequestError, match="is empty"):
             api.upload("")

@@ -179,7 +179,7 @@ def test_a_terminal_gets_the_address_with_the_token(tmp_path: Path) -> None:
             assert process.wait() == 0
         finally:
             process.kill()
-    assert log.read_text() == "stopping; runs continue\n"
+    assert log.read_text() == "stopping the web UI; training runs continue\n"
 
 
 @pytest.mark.integration

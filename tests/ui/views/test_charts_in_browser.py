@@ -74,7 +74,7 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
         assert page.evaluate("document.documentElement.scrollWidth") == 400
         # A link can name any route below /views, and this one repeats the run's name in JSON.
         page.evaluate("hash => location.hash = hash", f"#/curves?run={quote('<button data-post=x>')}/../first")
-        expect(page.locator("#view")).to_have_text("There is no such page.")
+        expect(page.locator("#view")).to_have_text("Page not found.")
         assert page.locator("[data-post]").count() == 0
 
 
