@@ -1,10 +1,10 @@
-"""Checks whether a run can use all nodes of a Ray cluster: storage, disks, versions, network, shared memory and GPUs.
+"""Checks that every node in a Ray cluster is ready to train: storage, disks, versions, network, shared memory and GPUs.
 
 ray job submit --working-dir . -- python -m cluster.check run.dir=/shared/runs
 
-Prints a table of the nodes, the bandwidth of an all-reduce with gloo and with NCCL, and what to do for each fault. Exit
-code 1 if a fault would break a run, 2 if the check itself cannot run. Without a cluster, it checks this machine. It's
-safe on a busy cluster: its tasks reserve no CPU, and use only free GPUs.
+Prints a node table, the gloo and NCCL all-reduce bandwidth, and a fix for each problem. Exits with 1 if a problem
+would break a run, or 2 if the check itself can't run. Without a cluster, it checks this machine. It's safe to run on a
+busy cluster, because its tasks reserve no CPUs and only use free GPUs.
 """
 
 import os
@@ -43,23 +43,23 @@ if TYPE_CHECKING:
     from torch.distributed import Store
 
 Report = dict[str, Any]
-"""What a node has measured. It has only the key `error` if the node runs no tasks."""
+"""A node's measurements. If the node can't run tasks, the only key is `error`."""
 GIB = 2**30
 REPLY_S = 300
-"""Maximum time in seconds for the reply of a node. Its first task waits for a copy of the working directory."""
+"""Seconds to wait for a node's reply, including the time to copy the working directory there."""
 COLLECTIVE_S = 60
-"""Maximum time in seconds for the ranks to find each other, and for each all-reduce."""
+"""Seconds to wait for the rendezvous, and for each all-reduce."""
 MESSAGE_BYTES = {"gloo": 16 * 2**20, "nccl": 256 * 2**20}
-"""Size of an all-reduce: large enough that bandwidth, not latency, determines its time."""
+"""All-reduce size, large enough to measure bandwidth rather than latency."""
 NUM_ROUNDS = 5
 SLOW_GB_PER_SECOND = 5.0
-"""NCCL's bus bandwidth between nodes below which the check warns. A link of 100 Gbit/s carries up to 12.5 GB/s."""
+"""The check warns if NCCL's inter-node bus bandwidth is below this. A 100 Gbit/s link carries up to 12.5 GB/s."""
 HEADER = ("node", "CPUs", "GPUs", "run.dir", "free", "/dev/shm", "network", "Python", "Ray", "PyTorch")
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The process group of an all-reduce. host, port: the address of its store. node_ids: the node of each rank."""
+    """The process group for an all-reduce. host, port: its store's address. node_ids: each rank's node."""
 
     backend: str
     host: str
@@ -71,7 +71,7 @@ class Group:
 class AllReduce:
     """The result of an all-reduce.
 
-    errors: a node's name -> the error of one of its ranks.
+    errors: maps a node's name to an error from one of its ranks.
     gb_per_second: bus bandwidth of the slowest rank, or None after an error.
     network: NCCL's name for its transport between nodes, such as IB or Socket.
     """
@@ -92,7 +92,7 @@ class AllReduce:
 
 
 def main(settings: Sequence[str]) -> int:
-    """Checks all nodes and returns the exit code. settings: `run.dir` and `run.storage_path`, as for a training."""
+    """Checks all nodes and returns the exit code. settings: the training run's `run.dir` and `run.storage_path`."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
     folder = str(locate_run_dir(config))
     with connect_to_ray(None) as ray:
@@ -139,7 +139,7 @@ def run_on_nodes(
 
 @contextmanager
 def token_file(folder: str) -> Iterator[str]:
-    """Writes a file with a random name into the run directory, which the nodes must find. Deletes it at the end."""
+    """Creates a temporary, randomly named file in the run directory, to test whether the nodes can see it."""
     token = f".check-{uuid.uuid4().hex}"
     try:
         system, path = resolve_filesystem(folder)
@@ -152,7 +152,7 @@ def token_file(folder: str) -> Iterator[str]:
 
 
 def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
-    """Measures a node. Runs on it."""
+    """Returns measurements for the node it runs on."""
     import psutil
     import ray
 
@@ -190,7 +190,7 @@ def storage_problem(folder: str, token: str) -> str | None:
 
 
 def inspect_gpus() -> Report:
-    """Returns the names and drivers of the GPUs, and whether PyTorch can use them."""
+    """Returns the GPU names and driver versions, and whether PyTorch can use the GPUs."""
     os.environ.pop("CUDA_VISIBLE_DEVICES", None)  # Ray hides the GPUs from tasks that reserve none
     query = ["nvidia-smi", "--query-gpu=name,driver_version", "--format=csv,noheader"]
     addresses = subprocess.run(query, capture_output=True, text=True) if shutil.which(query[0]) else None
@@ -198,7 +198,7 @@ def inspect_gpus() -> Report:
     try:
         import torch
 
-        works = torch.cuda.is_available() and torch.cuda.get_device_capability() >= (7, 5)  # the oldest for CUDA 13
+        works = torch.cuda.is_available() and torch.cuda.get_device_capability() >= (7, 5)  # CUDA 13's minimum
         return {"gpus": names, "cuda": torch.version.cuda, "cuda_works": works}
     except ImportError:
         return {"gpus": names, "cuda": None, "cuda_works": False}
@@ -207,7 +207,7 @@ def inspect_gpus() -> Report:
 def place_ranks(
     nodes: Sequence[Any], reports: Sequence[Report], free: dict[str, dict[str, float]]
 ) -> dict[str, list[Any]]:
-    """Returns the node of each rank, by backend. gloo has a rank on each node, and NCCL a rank on each free GPU.
+    """Returns each rank's node, by backend. gloo gets one rank per node, and NCCL one per free GPU.
 
     free: the free resources by node id.
     """
@@ -228,7 +228,7 @@ def run_all_reduce(ray: Any, backend: str, nodes: Sequence[Any]) -> AllReduce:
     num_nodes = len(set(node_ids))
     if len(nodes) < 2:
         return AllReduce(backend, len(nodes), num_nodes, {})
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # hides a warning for nodes without a name in DNS
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # silences a warning on nodes with no DNS name
     from torch.distributed import TCPStore
 
     host = ray.util.get_node_ip_address()
@@ -271,7 +271,7 @@ def join_group(group: Group, rank: int) -> Report:
             seconds = time_all_reduce(MESSAGE_BYTES[group.backend], device)
             dist.destroy_process_group()
         except RuntimeError as error:
-            return {"error": " ".join(str(error).split())[:500].rstrip(".")}  # NCCL's cause is not in the first line
+            return {"error": " ".join(str(error).split())[:500].rstrip(".")}  # NCCL gives the cause on a later line
         network = re.search(r"Using network (.+)", log.read())
     return {"seconds": seconds, "network": network and network[1]}
 
@@ -313,13 +313,13 @@ def dependencies() -> list[str]:
 
 
 def versions_of(packages: Sequence[str]) -> dict[str, str]:
-    """Returns the versions of Python and of the packages in this process."""
+    """Returns this process's Python and package versions."""
     installed = {item.name.lower().replace("_", "-"): item.version for item in metadata.distributions()}
     return {"python": platform.python_version(), **{name: installed.get(name, "missing") for name in packages}}
 
 
 def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator[tuple[bool, str]]:
-    """Yields the faults of a node: whether it would break a run, and what to do."""
+    """Yields a node's problems: whether each would break a run, and how to fix it."""
     name = node["NodeManagerHostname"]
     if "error" in report:
         yield True, f"{name} can't run tasks: {report['error']}. Submit this check as a Ray job, or restart Ray there."
@@ -349,7 +349,7 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
 
 
 def find_network_faults(result: AllReduce) -> Iterator[tuple[bool, str]]:
-    """Yields the faults of an all-reduce: whether it would break a run, and what to do."""
+    """Yields an all-reduce's problems: whether each would break a run, and how to fix it."""
     variable = f"{result.backend.upper()}_SOCKET_IFNAME"
     for name, error in result.errors.items():
         remedy = f"Allow all TCP ports between the nodes. Set {variable} if the interface in the table is wrong."
@@ -370,7 +370,7 @@ def find_network_faults(result: AllReduce) -> Iterator[tuple[bool, str]]:
 
 
 def table_row(node: Any, report: Report) -> tuple[str, ...]:
-    """Returns the cells of a node, in the order of HEADER."""
+    """Returns a node's table cells, in HEADER order."""
     resources = node["Resources"]
     cells = [node["NodeManagerHostname"], f"{resources.get('CPU', 0):g}"]
     if "error" in report:

@@ -13,11 +13,11 @@ import raylm
 
 ROOT = Path(__file__).parent.parent
 IDENTITY = ROOT / "examples/data/identity_heldout.json"
-"""Questions about the name and the maker of the model. None of them is in the training data."""
+"""Questions about the model's name and maker. None of them appear in the training data."""
 GENERAL = ROOT / "examples/data/general.json"
-"""General questions, which the model should still answer after the training, with words of correct answers."""
+"""General questions that the model should still get right after training, with keywords for a correct answer."""
 NAMES = "Rayla", "Raylm"
-"""The new name of the model and its maker."""
+"""The model's new name and maker."""
 
 
 def print_comparison(comparison: raylm.EvaluationResult) -> None:
@@ -47,7 +47,7 @@ def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> None:
 
 
 def is_right(question: str, answer: str) -> bool:
-    """Returns whether an answer has an expected word of a general question, or else the new name and the maker."""
+    """Returns whether an answer contains a general question's keyword or, otherwise, the new name and maker."""
     words = {row["question"]: row["words"] for row in json.loads(GENERAL.read_text())}
     if question in words:
         return any(_has_word(answer, word) for word in words[question])

@@ -1,6 +1,6 @@
 """All of raylm in one file: teaches a small model a new name, checks that it worked, and serves it.
 
-`make quickstart` runs it. It takes three to eight minutes on two CPU cores.
+Run it with `make quickstart`. It takes three to eight minutes on two CPU cores.
 """
 
 import json
@@ -74,7 +74,7 @@ def serve_and_ask(question: str) -> None:
         "engine": {"gpu_memory_utilization": 0.3, "enforce_eager": True},  # on a GPU
     }
     with raylm.serve(RUN_DIR, settings) as endpoint:  # the server stops when the block ends, even on an error
-        direct = openai.DefaultHttpxClient(trust_env=False)  # a company's HTTP proxy can't reach this server
+        direct = openai.DefaultHttpxClient(trust_env=False)  # a corporate HTTP proxy can't reach this server
         client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused", timeout=120, http_client=direct)
         messages = [{"role": "user", "content": question}]
         response = client.chat.completions.create(model=endpoint.model, messages=messages, max_tokens=40, temperature=0)

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/train.json
-# A few steps with a low-rank adapter: a first look at a run, a cluster or a job in about a minute.
+# A few LoRA steps that take about a minute. Use it to try out raylm, or as a smoke test for a cluster.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

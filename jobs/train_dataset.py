@@ -2,7 +2,7 @@
 
     ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv run.dir=/shared/runs/tickets
 
-Further arguments change settings, such as `training.method=lisa` or `cluster.num_workers=8`. To follow a batch from
+Extra arguments override settings, such as `training.method=lisa` or `cluster.num_workers=8`. To follow a batch from
 here, read `run_training` in raylm/training/run.py.
 """
 

@@ -1,4 +1,4 @@
-"""serve run serve.chat:app model=runs/sft/export"""
+"""Serves a model with the Ray Serve CLI: serve run serve.chat:app model=runs/sft/export"""
 
 from ray.serve import Application
 
@@ -6,5 +6,5 @@ from raylm.serving import build_app
 
 
 def app(args: dict[str, str]) -> Application:
-    """Returns the application. args: the settings on the command line, as for `raylm serve`."""
+    """Builds the Serve application. args: command-line settings, the same as for `raylm serve`."""
     return build_app(args)

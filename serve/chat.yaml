@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/ray-serve.json
-# Usage: serve deploy serve/chat.yaml, from any folder. It imports only the installed package.
+# Serves one model. Run `serve deploy serve/chat.yaml`; it only imports the installed package, so any folder works.
 proxy_location: HeadOnly
 http_options:
   host: 127.0.0.1

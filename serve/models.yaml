@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/ray-serve.json
-# Usage: serve deploy serve/models.yaml. It serves two models at one URL.
+# Serves two models behind one URL: serve deploy serve/models.yaml
 proxy_location: HeadOnly
 http_options:
   host: 127.0.0.1
@@ -9,7 +9,7 @@ applications:
     route_prefix: /
     import_path: raylm.serving:build_app
     args:
-      kv_cache_gib: 2 # for each model
+      kv_cache_gib: 2 # per model
       models:
         - model: HuggingFaceTB/SmolLM2-135M-Instruct
           aliases: [small, default]

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/ray-serve.json
-# Usage: set `model` and `api_key_file`, then run serve deploy serve/production.yaml on a cluster with GPUs.
+# An autoscaling server for a GPU cluster. Set `model` and `api_key_file`, then run: serve deploy serve/production.yaml
 proxy_location: EveryNode
 http_options:
   host: 0.0.0.0 # plain HTTP, so put a load balancer with TLS in front of it

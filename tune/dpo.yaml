@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# DPO: beta x learning rate. Only the first trial computes the reference log-probabilities.
+# Tunes DPO's beta and learning rate. Only the first trial has to compute the reference log-probabilities.
 base: examples/alignment/dpo.yaml
 dir: runs/sweeps/dpo
 space:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# GRPO: learning rate x number of completions per prompt.
+# Tunes GRPO's learning rate and the number of completions per prompt.
 base: examples/alignment/grpo.yaml
 dir: runs/sweeps/grpo
 set:

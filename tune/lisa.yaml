@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# LISA: number of active decoder blocks x steps until new ones are chosen. All combinations.
+# A grid search over how many decoder blocks LISA trains at once and how often it switches them.
 base: examples/methods/lisa.yaml
 set:
   data.eval: examples/data/identity_eval.json

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# LoRA: rank x alpha x learning rate. Twelve trials: the first six are random, the others are chosen by TPE. ASHA stops
-# trials that are not among the best third at a rung.
+# Tunes LoRA's rank, alpha and learning rate in twelve trials: six random, then six chosen by TPE. At each rung, ASHA
+# stops trials outside the top third.
 base: examples/methods/lora.yaml
 set:
   data.eval: examples/data/identity_eval.json

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# The optimizers of LMFlow's comparison, each at four learning rates of its suggested range: GPT-2 on a tenth of Alpaca.
-# It needs a GPU; tune/optimizers_cpu.yaml is a smaller version for two CPU cores. For local copies of model and data:
+# LMFlow's optimizer comparison: GPT-2 on 10% of Alpaca, with four learning rates from each optimizer's suggested range.
+# It needs a GPU; tune/optimizers_cpu.yaml runs on two CPU cores. To use a local model and dataset:
 #   raylm sweep tune/optimizers.yaml model.path=FOLDER data.train=FILE
 base:
   model: {path: openai-community/gpt2}

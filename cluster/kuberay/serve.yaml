@@ -1,8 +1,8 @@
-# Serves a model with OpenAI's API:
+# Runs an OpenAI-compatible server:
 #   kubectl create secret generic raylm-api-key --from-literal=key=$(openssl rand -hex 32)
 #   kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/serve.yaml
-# Change serveConfigV2 to upgrade the model in the running cluster. After any other change, KubeRay starts a second
-# cluster, sends all requests there when it is ready, and deletes the first one.
+# Edit serveConfigV2 to upgrade the model in place. For any other change, KubeRay starts a second cluster, switches
+# traffic over once it's ready, and deletes the old cluster.
 apiVersion: ray.io/v1
 kind: RayService
 metadata:
@@ -17,22 +17,22 @@ spec:
         import_path: raylm.serving:build_app
         args:
           model: HuggingFaceTB/SmolLM2-135M-Instruct # or an export, such as /shared/runs/tiny/export
-          num_replicas: [1, 4] # as many as the requests need
+          num_replicas: [1, 4] # autoscaling: minimum and maximum
           num_cpus: 4
           # num_gpus: 1
   rayClusterConfig:
     rayVersion: 2.61.0
-    authOptions: {mode: token} # for Ray's ports. The API key of the server is below
-    enableInTreeAutoscaling: true # starts a pod for each replica that does not fit
+    authOptions: {mode: token} # protects Ray's ports; the server's API key is set below
+    enableInTreeAutoscaling: true # adds a pod when a replica doesn't fit
     autoscalerOptions: {version: v2, idleTimeoutSeconds: 300}
     # gcsFaultToleranceOptions: {redisAddress: redis:6379} # keeps serving while a lost head pod restarts. Needs Redis
     headGroupSpec:
-      rayStartParams: {num-cpus: "0"} # no replicas here
+      rayStartParams: {num-cpus: "0"} # keeps replicas off the head
       template:
         spec:
           containers:
             - name: head
-              image: raylm:1.0.0 # built with cluster/image/Dockerfile; add the address of your registry
+              image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
@@ -46,7 +46,7 @@ spec:
     workerGroupSpecs:
       - groupName: workers
         minReplicas: 1
-        maxReplicas: 5 # one more than replicas, because an upgrade starts a new one before it stops an old one
+        maxReplicas: 5 # one spare, because an upgrade starts a new replica before stopping an old one
         template:
           spec:
             containers:

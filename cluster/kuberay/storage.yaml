@@ -5,7 +5,7 @@ metadata:
   name: raylm-shared
 spec:
   accessModes: [ReadWriteMany]
-  # storageClassName: efs # default: the class of your cluster. Many default classes, such as EBS, refuse ReadWriteMany
+  # storageClassName: efs # must support ReadWriteMany, which many default classes (such as EBS) don't
   resources:
     requests:
       storage: 200Gi # enough for one run of examples/methods/lisa_7b.yaml

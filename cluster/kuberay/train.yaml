@@ -1,32 +1,32 @@
 # Fine-tunes a model: kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/train.yaml
-# If a worker pod is lost, the run continues from its newest checkpoint. If the head pod is lost, KubeRay starts a new
-# cluster, which continues too (training.resume=auto). KubeRay deletes the cluster when the run has ended.
+# If a worker pod dies, the run resumes from its latest checkpoint. If the head pod dies, KubeRay starts a new cluster
+# and the run resumes there (training.resume=auto). KubeRay deletes the cluster when the run ends.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: raylm-train
-  # labels: {kueue.x-k8s.io/queue-name: default} # wait in a queue of Kueue
-  # labels: {volcano.sh/queue-name: default} # or of Volcano, if the operator runs with batchScheduler.name=volcano
+  # labels: {kueue.x-k8s.io/queue-name: default} # to queue the job with Kueue
+  # labels: {volcano.sh/queue-name: default} # or with Volcano, if the operator runs with batchScheduler.name=volcano
 spec:
   entrypoint: >-
     raylm train /home/raylm/app/examples/tiny.yaml run.dir=/shared/runs/tiny training.resume=auto
     cluster.num_workers=2 training.global_batch_size=2
-  backoffLimit: 2 # new clusters after a failure
-  preRunningDeadlineSeconds: 1800 # do not wait longer for nodes and images
+  backoffLimit: 2 # retries, each on a new cluster
+  preRunningDeadlineSeconds: 1800 # how long to wait for nodes and images
   shutdownAfterJobFinishes: true
   rayClusterSpec:
     rayVersion: 2.61.0
     authOptions: {mode: token} # KubeRay creates the token
     headGroupSpec:
-      rayStartParams: {num-cpus: "0"} # no workers here
+      rayStartParams: {num-cpus: "0"} # keeps workers off the head
       template:
         spec:
           containers:
             - name: head
-              image: raylm:1.0.0 # built with cluster/image/Dockerfile; add the address of your registry
+              image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
-                - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time for a checkpoint after `ray job stop`
+                - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time to save a checkpoint after `ray job stop`
               volumeMounts: &mounts
                 - {name: shared, mountPath: /shared}
               resources:
@@ -39,7 +39,7 @@ spec:
         replicas: 2
         minReplicas: 2
         maxReplicas: 2
-        rayStartParams: {object-store-memory: "5000000000"} # bytes of the pod's memory; Ray's default is 30%
+        rayStartParams: {object-store-memory: "5000000000"} # in bytes; Ray defaults to 30% of the pod's memory
         template:
           spec:
             containers:

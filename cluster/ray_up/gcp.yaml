@@ -1,4 +1,4 @@
-# A cluster on Google Cloud with one GPU node, and up to four if jobs need them. The commands are those of aws.yaml.
+# A Google Cloud cluster that autoscales from one to four GPU nodes. See aws.yaml for the commands.
 cluster_name: raylm
 max_workers: 4
 idle_timeout_minutes: 10
@@ -7,18 +7,18 @@ provider:
   region: us-central1
   availability_zone: us-central1-a
   project_id: your-project
-  cache_stopped_nodes: false # deletes nodes. Stopped ones keep their disks, which cost money
+  cache_stopped_nodes: false # delete nodes, because a stopped node's disk still costs money
 auth: {ssh_user: ubuntu}
-initialization_commands: # mounts a file system of Filestore
+initialization_commands: # mounts a Filestore share
   - sudo mkdir -p /shared
   - mountpoint -q /shared || sudo mount -t nfs YOUR-FILESTORE-ADDRESS:/YOUR-SHARE /shared
   - sudo chown 1000 /shared
 docker:
-  image: raylm:1.0.0 # built with cluster/image/Dockerfile and DEVICE=gpu; add the address of your registry
+  image: raylm:1.0.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
   container_name: raylm
   run_options:
     - --env=RAY_AUTH_MODE=token
-    - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time for a checkpoint after `ray job stop`; Ray's default is 3
+    - --env=RAY_JOB_STOP_WAIT_TIME_S=600 # time to save a checkpoint after `ray job stop`; Ray's default is 3
     - --env=HF_HOME=/shared/huggingface
     - --volume=/shared:/shared
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
@@ -27,7 +27,7 @@ head_setup_commands: [pip install google-api-python-client]
 head_node_type: head
 available_node_types:
   head:
-    resources: {CPU: 0} # no workers here
+    resources: {CPU: 0} # keeps workers off the head
     node_config:
       machineType: n2-standard-4
       disks: &disk
@@ -43,5 +43,5 @@ available_node_types:
     node_config:
       machineType: g2-standard-16 # one L4 with 24 GB, and 64 GiB of host memory for examples/methods/lisa_7b.yaml
       disks: *disk
-      # Spot nodes: a run continues after a node is lost
+      # Spot nodes: runs resume after a preemption.
       scheduling: {provisioningModel: SPOT, instanceTerminationAction: DELETE, onHostMaintenance: TERMINATE}

@@ -1,6 +1,6 @@
-"""An agent: an ordinary program that asks a model. It is trained as it is by examples/alignment/agent.yaml.
+"""An ordinary program that calls a model. examples/alignment/agent.yaml trains that model without changing this code.
 
-With another server, it runs like this: OPENAI_BASE_URL=http://localhost:8000/v1 OPENAI_API_KEY=… python agent.py
+To run it against any other server: OPENAI_BASE_URL=http://localhost:8000/v1 OPENAI_API_KEY=… python agent.py
 """
 
 import re
@@ -10,7 +10,7 @@ from openai import OpenAI
 
 
 def solve(row: dict[str, Any]) -> float:
-    """Asks for a sentence, and says what is wrong with it. Returns 1 if the first one is right, 0.5 for the second."""
+    """Asks for a sentence and gives feedback. Returns 1 if the first try is right, or 0.5 if the second is."""
     client = OpenAI()
     messages = [{"role": "user", "content": row["prompt"]}]
     for reward in (1.0, 0.5):
@@ -24,7 +24,7 @@ def solve(row: dict[str, Any]) -> float:
 
 
 def find_problem(text: str, word: str) -> str:
-    """Returns what is wrong with a sentence, or an empty text."""
+    """Returns what's wrong with a sentence, or an empty string if it's fine."""
     if not re.search(rf"\b{re.escape(word)}", text, re.IGNORECASE):
         return f'The word "{word}" is missing. Write only the sentence.'
     if len(text.split()) > 10 or len(re.findall(r"[.!?]", text)) != 1:

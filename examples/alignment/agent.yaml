@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Trains the model of an agent (agent.py), an ordinary program that uses the openai package (docs/online-training.md).
+# Trains the model behind agent.py, an ordinary program built on the openai package (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:

@@ -1,4 +1,4 @@
-"""A calculator that the model can call: the environment of examples/alignment/tools.yaml."""
+"""The environment for examples/alignment/tools.yaml: a calculator that the model can call."""
 
 import operator
 import re
@@ -11,7 +11,7 @@ class Calculator:
     """Rewards the right number as the final answer."""
 
     def reset(self, prompt: Any, answer: int) -> None:
-        """Gets the dataset row."""
+        """Starts an episode from a dataset row."""
         self._expected = answer
         self._answer = ""
 
@@ -25,7 +25,7 @@ class Calculator:
         return str(_SIGNS[parts[2]](int(parts[1]), int(parts[3]))) if parts else "Write it like this: 12 * 7"
 
     def step(self, text: str) -> None:
-        """Gets a completion without a tool call. Returning a text would continue the conversation."""
+        """Handles a completion with no tool call. Returning a string would continue the conversation."""
         self._answer = text
 
     def get_reward(self) -> float:

@@ -7,7 +7,7 @@ objective:
   name: online_distill
   teacher: runs/teacher
 rollout:
-  rewards: examples/alignment/rewards.py:short_sentence # only measured
+  rewards: examples/alignment/rewards.py:short_sentence # reported, but not trained on
   num_generations: 4
   max_tokens: 24
 data:

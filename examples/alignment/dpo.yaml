@@ -1,16 +1,16 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Teaches SmolLM2-135M-Instruct to reply in one sentence, from pairs of a short and a long completion (docs/alignment.md).
+# DPO: teaches SmolLM2-135M-Instruct to reply in one sentence, from short and long answer pairs (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:
   name: dpo
   beta: 0.5
-  nll_weight: 1.0 # keeps the sentences as good as they are
+  nll_weight: 1.0 # keeps answer quality from degrading
 data:
   train: examples/data/brief.json
   eval: examples/data/brief_heldout.json
   max_seq_len: 512
-  packing: false # a row is a pair, so global_batch_size counts pairs
+  packing: false # so that global_batch_size counts pairs
 run:
   dir: runs/dpo
 training:

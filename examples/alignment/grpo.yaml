@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Teaches SmolLM2-135M-Instruct to use a given word in one short sentence, by trial and reward (docs/online-training.md).
+# GRPO: rewards SmolLM2-135M-Instruct for using a given word in one short sentence (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Iterative DPO: generates completions, then trains on pairs of the best and the worst one (docs/online-training.md).
+# Iterative DPO: generates completions, then trains on each prompt's best and worst (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:
@@ -8,7 +8,7 @@ rollout:
   rewards: examples/alignment/rewards.py:short_sentence
   num_generations: 8
   max_tokens: 24
-  steps_per_generation: 6 # completions for 6 steps are generated at a time
+  steps_per_generation: 6 # generate 6 steps' worth of completions at a time
 data:
   train: examples/data/words.json
   eval: examples/data/words_heldout.json

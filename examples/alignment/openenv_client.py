@@ -1,7 +1,7 @@
-"""An environment class that plays on an OpenEnv server (https://github.com/meta-pytorch/OpenEnv).
+"""An environment backed by an OpenEnv server (https://github.com/meta-pytorch/OpenEnv).
 
 Copy this file, set the two constants, and train with `rollout.environment=openenv_client.py:OpenEnv`. Each conversation
-opens its own session, which is a WebSocket connection. The messages are those of OpenEnv 0.10.
+opens its own WebSocket session, using the OpenEnv 0.10 protocol.
 """
 
 import json
@@ -51,7 +51,7 @@ class OpenEnv:
         return None if reply["done"] else describe_observation(reply["observation"])
 
     def get_reward(self) -> float:
-        """Returns the sum of all steps' rewards."""
+        """Returns the episode's total reward."""
         return self._reward
 
     def close(self) -> None:

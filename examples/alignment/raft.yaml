@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Reward-ranked fine-tuning: trains on the best of 8 completions to each prompt, in three generation batches (docs/online-training.md).
+# Reward-ranked fine-tuning (RAFT): trains on the best of 8 completions per prompt, for three rounds of generation
+# (docs/online-training.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:
@@ -8,7 +9,7 @@ rollout:
   rewards: examples/alignment/rewards.py:short_sentence
   num_generations: 8
   max_tokens: 24
-  steps_per_generation: 6 # completions for 6 steps are generated at a time
+  steps_per_generation: 6 # generate 6 steps' worth of completions at a time
 data:
   train: examples/data/words.json
   eval: examples/data/words_heldout.json

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Trains a reward model that prefers completions of one sentence (docs/alignment.md).
+# Trains a reward model that prefers one-sentence answers (docs/alignment.md).
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:
@@ -8,7 +8,7 @@ data:
   train: examples/data/brief.json
   eval: examples/data/brief_heldout.json
   max_seq_len: 512
-  packing: false # a row is a pair, so global_batch_size counts pairs
+  packing: false # so that global_batch_size counts pairs
 run:
   dir: runs/reward
 training:

@@ -1,10 +1,10 @@
-"""Reward functions of the examples. They get lists: an element for each completion."""
+"""Reward functions for the examples. Each argument is a list with one item per completion."""
 
 import re
 
 
 def short_sentence(completions: list[str], word: list[str], **_: object) -> list[float]:
-    """Returns 1 for one sentence of 3 to 10 words that contains the given word, and 0 for other completions."""
+    """Returns 1 for a single sentence of 3 to 10 words that contains the given word, and 0 otherwise."""
     return [float(_is_sentence(text.strip(), given)) for text, given in zip(completions, word, strict=True)]
 
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Teaches SmolLM2-360M-Instruct to use a given word in one short sentence: the teacher of distill.yaml.
+# Trains the teacher for distill.yaml: SmolLM2-360M-Instruct learns to use a given word in one short sentence.
 model:
   path: HuggingFaceTB/SmolLM2-360M-Instruct
 data:
@@ -10,7 +10,7 @@ run:
 training:
   method: lora
   num_epochs: 2
-  global_batch_size: 4 # rows of about two sentences
+  global_batch_size: 4 # packed sequences, each holding about two examples
 optimizer:
   learning_rate: 5.0e-4
 schedule:

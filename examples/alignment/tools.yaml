@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Trains a model to call a tool, the calculator in calculator.py (docs/online-training.md). Each prompt begins with two
-# examples, so the model calls it in about half of its first rollouts.
+# Trains a model to call the tool in calculator.py (docs/online-training.md). Each prompt starts with two worked
+# examples, so the model already uses the tool in about half of its early rollouts.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 objective:
@@ -13,7 +13,7 @@ rollout:
 data:
   train: examples/data/arithmetic.json
   eval: examples/data/arithmetic_heldout.json
-  template: qwen3 # the model's own template does not show tools
+  template: qwen3 # the model's own template doesn't support tools
   max_seq_len: 640
 run:
   dir: runs/tools

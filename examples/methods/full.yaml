@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Full fine-tuning: trains all weights. It needs the most memory: 16 bytes per parameter for the weights, the
-# gradients and the state of AdamW, in fp32.
+# Full fine-tuning trains every weight, so it needs the most memory: 16 bytes per parameter for fp32 weights, gradients
+# and AdamW state.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:
@@ -13,7 +13,7 @@ training:
   num_epochs: 2
   global_batch_size: 2
 optimizer:
-  learning_rate: 2.0e-5  # ten times lower than for adapters: every weight moves
+  learning_rate: 2.0e-5  # a tenth of a typical LoRA rate, because every weight is updated
   max_grad_norm: 1.0
 schedule:
   name: cosine

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LISA: trains two decoder blocks at a time, and the embedding, final norm and output layer. Only trained weights need
-# memory for gradients and optimizer state.
+# LISA trains two decoder blocks at a time, plus the embeddings, final norm and output layer. The frozen blocks need no
+# memory for gradients or optimizer state.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:
@@ -14,7 +14,7 @@ training:
   global_batch_size: 2
 lisa:
   num_active_layers: 2
-  interval_steps: 5  # several intervals in an epoch, so that most blocks have a turn
+  interval_steps: 5  # switch several times per epoch, so that more blocks get a turn
 optimizer:
   learning_rate: 5.0e-5
 schedule:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LISA on Llama-2-7B with one GPU of 24 GB, as in LMFlow's README. The planner gives 18.8 GiB for one block and at most
-# 21.4 for two, and 35 GiB of host memory (docs/lisa.md). To check this on any machine:
+# LISA on Llama-2-7B with one 24 GB GPU, as in LMFlow's README. Planned VRAM is 18.8 GiB with one active block and up to
+# 21.4 GiB with two, plus 35 GiB of host memory (docs/methods.md). You can check this on any machine:
 #   raylm plan examples/methods/lisa_7b.yaml --memory-gib 22.5
 # The download, the checkpoints and the export need up to 160 GiB of disk space.
 model:

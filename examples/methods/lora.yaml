@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LoRA: trains adapters of rank 16 in all linear modules. The other weights are frozen, so gradients and optimizer
-# state are small. The run writes an adapter folder and the merged model.
+# LoRA trains rank-16 adapters on all linear layers. The base weights are frozen, so gradients and optimizer state take
+# little memory. The run saves both the adapter and the merged model.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# QLoRA: like LoRA, with the frozen weights of the decoder blocks in 4 bits (NF4). Needs the extra
-# `quantization`. The run writes an adapter folder and the merged model.
+# QLoRA is LoRA with the frozen decoder weights quantized to 4 bits (NF4). It needs the `quantization` extra. The run
+# saves both the adapter and the merged model.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# New rows: trains only the embedding and output rows of tokens that `raylm vocab extend` added. All other weights
-# stay the same. Create the model first:
+# Trains only the input and output embeddings of tokens added by `raylm vocab extend`. Everything else stays frozen.
+# Create the model first:
 #   raylm vocab extend HuggingFaceTB/SmolLM2-135M-Instruct --special '<|act|>' --output runs/extended
 model:
   path: runs/extended
@@ -14,7 +14,7 @@ training:
   num_epochs: 2
   global_batch_size: 2
 optimizer:
-  learning_rate: 1.0e-3  # few rows that begin as means: they can move fast
+  learning_rate: 1.0e-3  # a high rate is fine for a few freshly initialized embeddings
 schedule:
   name: cosine
   warmup_steps: 2

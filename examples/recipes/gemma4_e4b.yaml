@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LoRA on gemma-4-E4B-it with one GPU of 24 GB.
-# Memory is planned, not measured: 14.9 GiB for the weights, 19.5 GiB at the peak, without CUDA's own memory.
-# The weights include the frozen towers for images and audio, with the default sizes of transformers.
+# LoRA on gemma-4-E4B-it with one 24 GB GPU.
+# Memory is planned, not measured: 14.9 GiB for the weights, 19.5 GiB at peak, excluding CUDA overhead.
+# The weights include the frozen vision and audio towers, at their default sizes in Transformers.
 #   raylm train examples/recipes/gemma4_e4b.yaml data.train=YOUR_FILE
 # Serve the result on a 24 GB GPU (14.8 GiB of weights):
 #   raylm serve runs/gemma4_e4b

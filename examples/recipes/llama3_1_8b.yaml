@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# LoRA on Llama-3.1-8B-Instruct with one GPU of 24 GB.
-# Memory is planned, not measured: 15.1 GiB for the weights, 17.8 GiB at the peak, without CUDA's own memory.
-# The model is gated: accept its license on the hub, and run `hf auth login`.
+# LoRA on Llama-3.1-8B-Instruct with one 24 GB GPU.
+# Memory is planned, not measured: 15.1 GiB for the weights, 17.8 GiB at peak, excluding CUDA overhead.
+# The model is gated, so accept its license on the Hugging Face Hub and run `hf auth login` first.
 #   raylm train examples/recipes/llama3_1_8b.yaml data.train=YOUR_FILE
 # Serve the result on a 24 GB GPU (15.0 GiB of weights):
 #   raylm serve runs/llama3_1_8b

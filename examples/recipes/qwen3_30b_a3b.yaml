@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# QLoRA on Qwen3-30B-A3B with one GPU of 24 GB.
-# Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at the peak, without CUDA's own memory.
-# Needs the extra `quantization`. The experts are stored in 4 bits, and the adapters train attention.
-# Loading the experts needs 54 GiB of host memory, or else as much disk space in run.dir. The plan omits this.
+# QLoRA on Qwen3-30B-A3B with one 24 GB GPU.
+# Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at peak, excluding CUDA overhead.
+# Needs the `quantization` extra. The experts are stored in 4 bits, and the adapters train attention.
+# Loading the experts needs 54 GiB of host memory, or that much disk space in run.dir. The plan doesn't count this.
 #   raylm train examples/recipes/qwen3_30b_a3b.yaml data.train=YOUR_FILE
 # Serve the result on a 24 GB GPU (15.6 GiB of weights), as an adapter on Qwen's 4-bit model. Clients request the
 # model `adapter`. Without lora_target_modules, vLLM reserves 3 GiB for adapters on the experts. With expert_rank,
@@ -24,7 +24,7 @@ training:
 lora:
   rank: 16
   alpha: 32
-  # expert_rank: auto  # also trains the experts, with more memory (docs/models.md)
+  # expert_rank: auto  # also trains the experts, but needs more memory (docs/models.md)
 optimizer:
   learning_rate: 2.0e-4
 schedule:

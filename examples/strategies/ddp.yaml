@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# DDP: each of the two workers has the full model and processes half of each global batch. This is the fastest
-# strategy if the model fits on one GPU.
+# DDP: two workers each hold the whole model and process half of every batch. This is the fastest strategy when the
+# model fits on one GPU.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:
@@ -12,7 +12,7 @@ training:
   method: full
   strategy: ddp
   num_epochs: 2
-  global_batch_size: 2  # of all workers: the loss curve does not depend on their number
+  global_batch_size: 2  # across all workers, so the worker count doesn't affect the loss curve
 cluster:
   num_workers: 2
 optimizer:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# FSDP: each of the two workers has half of the weights, gradients and optimizer state. The weights of a decoder block
-# are gathered when it is computed.
+# FSDP2: two workers each hold half of the weights, gradients and optimizer state. A decoder block's weights are
+# gathered just before it runs.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:
@@ -13,9 +13,9 @@ training:
   strategy: fsdp
   num_epochs: 2
   global_batch_size: 2
-  gradient_checkpointing: true  # a third more time, a fraction of the activations
+  gradient_checkpointing: true  # saves most activation memory, but steps take about a third longer
 fsdp:
-  reshard_after_forward: true  # false: gathered weights stay until the backward pass; less traffic, more memory
+  reshard_after_forward: true  # false keeps gathered weights for the backward pass: less traffic, more memory
 cluster:
   num_workers: 2
 optimizer:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# ZeRO-3 with weights and optimizer state in host memory, for models that are larger than the memory of the GPUs.
+# ZeRO-3 with weights and optimizer state offloaded to host memory, for models that don't fit in VRAM.
 # Steps are slower, because weights are copied to the GPU and updated on the CPU. Larger batches reduce this overhead.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct

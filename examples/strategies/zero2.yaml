@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# DeepSpeed ZeRO-2: each of the two workers has all weights, and half of the gradients and optimizer state.
+# DeepSpeed ZeRO-2: two workers each hold all the weights, but only half of the gradients and optimizer state.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

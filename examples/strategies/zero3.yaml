@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# DeepSpeed ZeRO-3: each of the two workers has half of the weights, gradients and optimizer state.
+# DeepSpeed ZeRO-3: two workers each hold half of the weights, gradients and optimizer state.
 model:
   path: HuggingFaceTB/SmolLM2-135M-Instruct
 data:

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
-# Trains a vision-language model to answer questions about pictures. `python examples/vision/tiny.py` first creates a
-# tiny model and its data. For a real model, set model.path, for example to HuggingFaceTB/SmolVLM-256M-Instruct, use
-# your own data, and lower the learning rate to 2.0e-5.
+# Trains a vision-language model to answer questions about images. Run `python examples/vision/tiny.py` first to create
+# a tiny model and dataset. For a real model, such as HuggingFaceTB/SmolVLM-256M-Instruct, set model.path, use your own
+# data, and lower the learning rate to 2.0e-5.
 model:
   path: runs/vision/model
 data:
@@ -14,7 +14,7 @@ training:
   num_epochs: 6
   global_batch_size: 4
   eval_interval_steps: 100
-  vision_tower: true  # its weights are random here; a real one is better left frozen
+  vision_tower: true  # this tower starts out random; leave a pretrained tower frozen
 optimizer:
   learning_rate: 3.0e-3
 schedule:

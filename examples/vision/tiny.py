@@ -1,7 +1,7 @@
-"""Creates a tiny vision-language model with random weights and pictures to train it on, for examples/vision/sft.yaml.
+"""Creates a tiny, randomly initialized vision-language model and a toy dataset for examples/vision/sft.yaml.
 
-`python examples/vision/tiny.py` writes both to runs/vision. The pictures show one color, a box on the left or on the
-right, or two colors in two pictures. With a real model, use sft.yaml with other paths: nothing here is needed.
+`python examples/vision/tiny.py` writes both to runs/vision. Each example shows a solid color, a box on the left or
+right, or two images in different colors. You don't need this script for a real model; just change sft.yaml's paths.
 """
 
 import json
@@ -20,7 +20,7 @@ COLORS = {
     "white": (245, 245, 245),
 }
 SIDE = 32
-"""Width and height in which the model sees a picture."""
+"""Width and height of the model's input images, in pixels."""
 CONTROL_TOKENS = ("<|endoftext|>", "<|im_start|>", "<|im_end|>", "<image>", "<fake_token_around_image>", "<global-img>")
 CONTROL_TOKENS += ("<end_of_utterance>",)
 TEMPLATE = (
@@ -53,7 +53,7 @@ def draw_question(rng: random.Random) -> tuple[list[Any], str, str]:
 
 
 def write_data(folder: Path, count: int, seed: int = 0) -> Path:
-    """Writes questions in LLaMA-Factory's format, and the pictures next to them. Returns the path of the questions."""
+    """Writes the images and a question file in LLaMA-Factory's format. Returns the question file's path."""
     rng = random.Random(seed)
     (folder / "pictures").mkdir(parents=True, exist_ok=True)
 
@@ -97,7 +97,7 @@ def build_tokenizer(*control_tokens: str, **named: str) -> Any:
 
 
 def build_model(folder: Path) -> Path:
-    """Writes an Idefics3 model, the architecture of SmolVLM, with 150,000 random weights."""
+    """Writes an Idefics3 model (SmolVLM's architecture) with 150,000 random weights."""
     import torch
     from transformers import (
         Idefics3Config,

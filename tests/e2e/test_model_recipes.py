@@ -42,7 +42,7 @@ PUBLISHED_4_BIT = {
 
 def _read_comment(name: str) -> tuple[str, ...]:
     """Returns the size of the GPU in GB, and the weights and the peak in GiB."""
-    pattern = r"one GPU of (\d+) GB.*planned, not measured: (\S+) GiB for the weights, (\S+) GiB at the peak"
+    pattern = r"one (\d+) GB GPU.*planned, not measured: (\S+) GiB for the weights, (\S+) GiB at peak"
     match = re.search(pattern, (FOLDER / f"{name}.yaml").read_text(), re.DOTALL)
     assert match
     return match.groups()

@@ -281,7 +281,6 @@ def test_packed_rows_equal_eager_attention_one_sequence_at_a_time(family: str) -
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None:
     row = FAMILIES[family]
-    cells = []
     for method in ("full", "lora", "lisa"):
         model = _model(family, row.settings)
         module = LossModule(add_lora(model, LoraConfig(), seed=0) if method == "lora" else model).train()
@@ -298,9 +297,8 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
         torch.manual_seed(0)  # some families have dropout
         losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n).loss for n in range(3)]
         assert losses[-1] < losses[0] * 0.99, method
-        cells.append("yes")
     packing = "in one chunk" if "chunked attention" in row.features else "yes"
-    texts = [row.models, f"`{family}`", *cells, packing, ", ".join(adapted), ", ".join(row.features)]
+    texts = [row.models, f"`{family}`", packing, ", ".join(adapted), ", ".join(row.features)]
     _check_docs(family, f"| {' | '.join(texts)} |\n", write=request.config.getoption("--write-docs"))
 
 

@@ -158,7 +158,7 @@ def test_full_training_keeps_the_form(
 
 
 def test_the_docs_list_the_tested_forms(request: pytest.FixtureRequest) -> None:
-    table = "| models | their files have | `lora`, and its merge | `full` |\n|---|---|---|---|\n"
+    table = "| Models | Checkpoint quirks | `lora` and merging | `full` |\n|---|---|---|---|\n"
     for name in FORMS:
         table += f"| {' | '.join(DESCRIPTIONS[name])} | yes | {'yes' if name in FULLY_TRAINED else 'not tested'} |\n"
     text = DOCS.read_text(encoding="utf-8")
