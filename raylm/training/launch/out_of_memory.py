@@ -62,7 +62,7 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     uses_zero = training.strategy == "deepspeed"
     on_zero = has_model and uses_zero
     could_be_lora = training.method == "full" and not training.freeze
-    could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile
+    could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile and not config.rollout
     candidates = {
         "training.micro_batch_size=1": is_computing and training.micro_batch_size > 1,
         "training.gradient_checkpointing=true": is_training and (training.checkpointing_interval != 1 or fills_host),

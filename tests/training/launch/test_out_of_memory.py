@@ -68,6 +68,7 @@ CONFIGURATIONS = [
     ("training.method=lora", "training.compile=true"),
     ("training.method=lisa", "lisa.num_active_layers=1"),
     ("training.method=trainable_tokens", "training.gradient_checkpointing=offload"),
+    ("training.method=lora", "objective.name=grpo", "rollout.rewards=rewards.py:score"),
     ("cluster.num_workers=2",),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.reshard_after_forward=false"),
     ("cluster.num_workers=2", "training.strategy=fsdp", "fsdp.cpu_offload=true", "training.method=lora"),
