@@ -1,6 +1,6 @@
-"""Changes to a running AsyncLLM for which vLLM has no interface: hooks around its requests, checks and metrics.
+"""Adds request hooks, checks and metrics to a running AsyncLLM, where vLLM has no API for them.
 
-All routes of vLLM's app call the same methods of the engine, so one replaced method covers all of them.
+Every vLLM route calls the same engine methods, so patching one method covers all routes.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -25,8 +25,7 @@ def runs_on_cpu(engine: "AsyncLLM") -> bool:
 
 
 def get_reasoning_parser(engine: "AsyncLLM") -> str:
-    """Returns the name of the reasoning parser that vLLM has selected for the model, or an empty string. It is only in
-    the resolved configuration."""
+    """Returns the reasoning parser that vLLM selected, or an empty string. Only the resolved config has its name."""
     return engine.vllm_config.structured_outputs_config.reasoning_parser
 
 
@@ -81,7 +80,7 @@ def refuse_failed_structured_outputs(engine: "AsyncLLM") -> None:
             async for output in outputs:
                 if any(completion.finish_reason == "error" for completion in output.outputs):
                     raise make_validation_error(
-                        "The grammar, regex or schema of the request is not supported, or no text can match it. For a "
+                        "The request's grammar, regex or schema is not supported, or no text can match it. For a "
                         "tool, simplify its parameters or set strict to false.",
                         "structured_outputs",
                     )

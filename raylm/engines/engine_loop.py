@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class RequestRefusedError(Exception):
-    """vLLM refuses a request, with the reason as message. The engine keeps running."""
+    """vLLM rejected a request; the message says why. The engine keeps running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class EngineLoop:
 
     @property
     def max_model_len(self) -> int:
-        """Maximum number of tokens of prompt and completion together."""
+        """Maximum combined length of the prompt and completion, in tokens."""
         return int(self._engine.vllm_config.model_config.max_model_len)
 
     def check(self, params: "SamplingParams") -> None:

@@ -13,4 +13,4 @@ def explain_missing_vllm() -> str:
         return ""
     file = Path(sys.prefix, "no-vllm.txt")
     reason = " ".join(file.read_text(encoding="utf-8").split()) if file.is_file() else ""
-    return reason or suggest_extra("gpu") + " That page also shows the extra `cpu`, for machines without a GPU."
+    return reason or suggest_extra("gpu") + " That page also covers the `cpu` extra, for machines without a GPU."

@@ -1,4 +1,4 @@
-"""llama.cpp's own server, from the package xllamacpp. It serves GGUF files on machines without vLLM."""
+"""Serves GGUF files on machines without vLLM, using llama.cpp's server from the xllamacpp package."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,7 @@
 """Builds vLLM's OpenAI-compatible FastAPI app around an engine in this process.
 
 vLLM's only public entry point is the command `vllm serve`, which owns the process and the port. Serve replicas and the
-server for agents need the app itself, so this module takes the steps of that command.
+agent server need the app itself, so this module reproduces that command's steps.
 """
 
 from argparse import Namespace
@@ -53,14 +53,14 @@ def parse_server_args(argv: Sequence[str]) -> Namespace:
 
 
 def open_engine(server_args: Namespace) -> "AbstractAsyncContextManager[AsyncLLM]":
-    """Returns a context that starts an engine as `vllm serve` does, and shuts it down at its end."""
+    """Returns a context manager that starts an engine the way `vllm serve` does and shuts it down on exit."""
     from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
 
     return build_async_engine_client(server_args)
 
 
 async def build_openai_app(engine: "AsyncLLM", server_args: Namespace) -> "FastAPI":
-    """Returns the app of `vllm serve`, with the routes of all tasks that the engine supports."""
+    """Returns the `vllm serve` app, with routes for every task the engine supports."""
     from vllm.entrypoints.launchers.api_server.app_state import init_app_state
     from vllm.entrypoints.launchers.app import build_app
 
@@ -104,15 +104,15 @@ def add_json_body_hook(app: "FastAPI", hook: Callable[["Request", dict[str, Any]
 
 
 def get_serving_models(app: "FastAPI") -> "OpenAIServingModels":
-    """Returns vLLM's table of models, which only the state of its app has."""
+    """Returns vLLM's model table, which is only available from the app state."""
     return app.state.openai_serving_models
 
 
 class ServedModels:
-    """The table in which vLLM's routes look up the `model` of a request.
+    """The table where vLLM's routes look up a request's `model`.
 
     vLLM lists only the adapters that are loaded, under the names that the engine has for them. This class replaces two
-    methods, so that responses and /v1/models name adapters BASE:NAME, also before they are loaded.
+    methods, so that responses and /v1/models name adapters BASE:NAME, even before they are loaded.
 
     models: the result of `get_serving_models`.
     list_adapters: returns the names of all adapters.

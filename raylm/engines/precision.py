@@ -1,4 +1,4 @@
-"""Detects when the dtype of an engine would round away the change that a training has made to the weights.
+"""Detects when an engine's dtype would round away the fine-tuning update (the change training made to the weights).
 
 An export can have a wider dtype than its base model, because bf16 would lose a small change
 (models/export/read_back.py). An engine that casts the weights back loses it too. CPUs then use float32. GPUs get a
@@ -17,22 +17,22 @@ from raylm.utils.remote_path import parse_path
 logger = logging.getLogger(__name__)
 
 SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
-"""vLLM's names of data types -> those of `export.dtype`."""
+"""vLLM dtype names -> `export.dtype` names."""
 
 
 def find_probe(model: str, revision: str | None = None) -> Probe | None:
-    """Returns the probe of a folder, or of a hub model that `raylm export --push` has uploaded."""
+    """Returns the probe for a folder, or for a Hub model uploaded by `raylm export --push`."""
     return read_probe(Path(fetch_model_files([PROBE_FILE], model, revision)))
 
 
 def needs_more_than_bf16(model: str) -> bool:
-    """Returns whether bf16 would lose a change that the files of a model keep. model: folder or hub id."""
+    """Returns whether bf16 would lose an update that the model's files preserve. model: folder or Hub id."""
     probe = find_probe(model)
     return probe is not None and probe.loses_change_in("bf16")
 
 
 def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
-    """Warns if a model's files have lost the training's change, or if an engine will lose it by casting them.
+    """Warns if a model's files have lost the fine-tuning update, or if an engine will lose it by casting them.
 
     dtype: the user's setting, which can be `auto`.
     """
@@ -40,7 +40,7 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     if probe and probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
         kept = format_percent(probe.kept_ratio)
         remedy = "Use a more precise type" if probe.is_quantized else "Export it again with export.dtype=auto"
-        logger.warning("%s keeps only %s of the training's change. %s.", model, kept, remedy)
+        logger.warning("%s keeps only %s of the fine-tuning update. %s.", model, kept, remedy)
     if probe is None or (dtype == "auto" and not use_gpu):
         return
     if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
@@ -52,16 +52,16 @@ def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool) -> None:
     if _works_in_fp16(read_probe(adapter)):
         remedy += f", or use the base model with adapter={adapter} dtype=float16"
     kept = format_percent(probe.dtype_ratios[SHORT_NAMES[dtype]])
-    message = "%s: the engine casts the weights to %s, which keeps only %s of the training's change. Set %s."
+    message = "%s: the engine casts the weights to %s, which keeps only %s of the fine-tuning update. Set %s."
     logger.warning(message, model, dtype, kept, remedy)
 
 
 def warn_if_adapter_is_lost(name: str, probe: Probe | None, dtype: str) -> None:
-    """Warns if the dtype of an engine may round away the change of an adapter. dtype: can be `auto`."""
+    """Warns if the engine's dtype may round away an adapter's update. dtype: can be `auto`."""
     engine_dtype = "bfloat16" if dtype == "auto" else dtype
     if probe and probe.loses_change_in(SHORT_NAMES[engine_dtype]):
         kept = format_percent(probe.dtype_ratios[SHORT_NAMES[engine_dtype]])
-        message = "%s: an engine that computes in %s keeps only about %s of its change. Set %s."
+        message = "%s: an engine that computes in %s keeps only about %s of its update. Set %s."
         logger.warning(message, name, engine_dtype, kept, _advise_dtype(probe))
 
 

@@ -1,7 +1,7 @@
-"""A reasoning parser for vLLM's server, with which agents get `content` and `reasoning` separately.
+"""A vLLM reasoning parser that gives agents separate `content` and `reasoning` fields.
 
-It does not parse: the server for agents (rollouts/agents/server.py) has split the completion, with its tokens and its
-prompt, which vLLM does not give to parsers. A streamed completion arrives as one part.
+The agent server (rollouts/agents/server.py) does the actual splitting, because that takes the tokens and prompt, which
+vLLM doesn't pass to parsers. A streamed completion arrives as a single chunk.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,7 @@
-"""Checks the draft model for speculative decoding against the target model, and returns vLLM's arguments for it.
+"""Checks a speculative decoding draft model against the target model, and builds vLLM's arguments.
 
-A draft model proposes token ids of its own vocabulary, so an id must mean the same text in both models. If one
-vocabulary is longer, because of padding or additional tokens, vLLM drafts only tokens that both have.
+The draft proposes token ids from its own vocabulary, so each id must mean the same text in both models. If padding or
+added tokens make one vocabulary larger, vLLM drafts only the shared tokens.
 """
 
 import logging
@@ -35,12 +35,12 @@ def check_speculation_conflicts(
     """Raises ConfigError if speculation is set twice, or if `engine` sets an argument that it needs.
 
     engine: vLLM's arguments as set by the user.
-    use_gpu: True also if the device is not known yet.
+    use_gpu: also True if the device isn't known yet.
     """
     if config is not None:
         for key in ("speculative_config", "worker_extension_cls"):
             if key in engine:
-                raise ConfigError(f"engine.{key}", "excludes speculation.", "Remove one of them.")
+                raise ConfigError(f"engine.{key}", "cannot be combined with speculation.", "Remove one of them.")
     elif not use_gpu and engine.get("speculative_config") and "worker_extension_cls" in engine:
         raise ConfigError(
             "engine.worker_extension_cls",
@@ -57,7 +57,7 @@ def make_speculation_options(
     max_model_len: int | None = None,
     engine: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Returns vLLM's engine arguments for speculation, and for the fixes of its CPU engine.
+    """Returns vLLM's engine arguments for speculative decoding and the CPU engine fixes.
 
     engine: vLLM's arguments as set by the user, which are not repeated in the result. Raises ConfigError as
     `check_speculation_conflicts` does. Other arguments and errors: see `make_speculative_config`.
@@ -78,16 +78,16 @@ def make_speculative_config(
 ) -> dict[str, Any]:
     """Returns vLLM's `speculative_config` for a model. Raises ModelError if the draft does not fit the model.
 
-    Downloads the configurations and tokenizers of models on the hub.
+    Downloads the configurations and tokenizers of models on the Hub.
 
-    target: hub id or folder of the model, as returned by `resolve_model_folder`.
+    target: Hub id or folder of the model, as returned by `resolve_model_folder`.
     max_model_len: maximum number of tokens of a request, by default the model's.
     """
     target_config = read_config_json(target)
     if config.method == "mtp" and target_config and not _has_mtp_layers(target_config):
         raise ModelError(
             "speculation.method",
-            f"mtp needs a model with layers for multi-token prediction, and {target} has none.",
+            f"mtp needs a model with multi-token prediction layers, but {target} has none.",
             "Set speculation.method=ngram, or draft_model with a draft.",
         )
     if config.model is None:
@@ -111,8 +111,8 @@ def make_speculative_config(
 
 
 def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
-    """Returns the configuration with an absolute path of the draft, for processes with another working directory.
-    A run directory becomes the folder of its exported model."""
+    """Returns the config with an absolute draft path, for processes in a different working directory. A run directory
+    resolves to its exported model."""
     if config.model is None:
         return config
     return config.model_copy(update={"model": locate_model(find_exported_model(config.model)).path})
@@ -155,7 +155,7 @@ def _vocabularies_differ_in_length(
             "Copy tokenizer.json into the folder where it is missing.",
         )
     logger.info(
-        "%s has %s token ids and %s has %s: only tokens that both have are drafted",
+        "%s has %s token ids and %s has %s: only shared tokens are drafted",
         name,
         draft_size,
         target,

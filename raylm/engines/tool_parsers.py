@@ -1,4 +1,4 @@
-"""Finds vLLM's parser for a model's tool calls from its chat template.
+"""Picks vLLM's tool call parser based on a model's chat template.
 
 A template that supports tools describes the format of calls. An entry of TOOL_PARSERS matches if this description is
 unambiguous. With other templates only forced calls work, because a wrong parser would miss the calls that the model
@@ -24,7 +24,7 @@ class ToolParserSpec:
     """How to recognize the models for one of vLLM's tool call parsers.
 
     parser: its name in vLLM.
-    marks: texts that must all be in the chat template.
+    marks: strings that must all appear in the chat template.
     tokens: special tokens that the parser requires.
     """
 
@@ -83,7 +83,7 @@ def make_tool_options(parser: str, engine: Mapping[str, Any], folder: str) -> di
 
 
 def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: str) -> bool:
-    """Returns whether `tool_choice="auto"` works. If the model's format of calls is unknown, only forced calls do.
+    """Returns whether `tool_choice="auto"` works. If the model's tool call format is unknown, only forced calls do.
 
     Arguments: see `make_tool_options`.
     """
@@ -92,7 +92,7 @@ def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: st
 
 
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
-    """Returns the folder with a model's tokenizer and chat template. model: folder or hub id, see
+    """Returns the folder with a model's tokenizer and chat template. model: folder or Hub id, see
     `fetch_model_files`."""
     names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
     revision = engine.get("tokenizer_revision") or engine.get("revision")
@@ -100,14 +100,13 @@ def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
-    """Returns whether a server has no chat template. model: folder or hub id. False if its files are not available."""
+    """Returns whether a server has no chat template. model: folder or Hub id. False if its files are not available."""
     folder = find_tokenizer_folder(model, engine)
     return Path(folder).is_dir() and not read_chat_template(engine, folder)
 
 
 def read_chat_template(engine: Mapping[str, Any], folder: str) -> str:
-    """Returns the chat template: `engine.chat_template` (a file or Jinja text), else the folder's, else an empty
-    text."""
+    """Returns `engine.chat_template` (a file or Jinja text), the folder's template if unset, or an empty string."""
     setting = engine.get("chat_template")
     if isinstance(setting, str):
         is_jinja = "{" in setting

@@ -1,4 +1,4 @@
-"""Loads a vLLM engine in this process, and makes the sampling parameters and LoRA requests for it."""
+"""Loads an in-process vLLM engine and builds its sampling parameters and LoRA requests."""
 
 import dataclasses
 import hashlib
@@ -58,7 +58,7 @@ def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
 
 
 def resolve_cpu_dtype(dtype: str, folder: str) -> str:
-    """Returns the data type of an engine on a CPU without native bfloat16: for `auto`, float32 if the model allows it.
+    """Returns the engine dtype for a CPU without native bfloat16. `auto` becomes float32 if the model allows it.
 
     vLLM multiplies 4-bit weights only with 16-bit inputs. With float32, the engine would start and die at the first
     request, so this raises ConfigError.
@@ -85,11 +85,11 @@ def check_cpu_kernels(model: str, folder: str) -> None:
     if "mxfp4" in formats and cpu_lacks("amx"):
         raise ModelError(model, "needs a CPU with AMX, which this one lacks.", "Use a GPU, or the model in bf16.")
     if "int-quantized" in formats and cpu_lacks("vnni"):
-        logger.warning("%s: without VNNI, 8-bit inference is slow and less exact. Use the original model.", model)
+        logger.warning("%s: without VNNI, 8-bit inference is slow and less accurate. Use the original model.", model)
 
 
 def cpu_lacks(instructions: str) -> bool:
-    """Returns whether this CPU has no instruction set with this text in its name. False if that is not known."""
+    """Returns whether no instruction set on this CPU has this text in its name. False if unknown."""
     cpuinfo = Path("/proc/cpuinfo")
     return cpuinfo.is_file() and instructions not in cpuinfo.read_text()
 
@@ -101,7 +101,7 @@ def check_vllm(model: str) -> None:
 
 
 def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
-    """Raises ModelError if a model of the hub has only pickle files, which vLLM would load.
+    """Raises ModelError if a Hub model has only pickle files, which vLLM would load.
 
     model: a folder or URI is not checked again (`locate_model`).
     engine: the options under vLLM's names.
@@ -113,11 +113,11 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
     reason = "its response has no files"
     try:
         files = HfApi().model_info(model, revision=engine.get("revision"), timeout=HUB_TIMEOUT_S).siblings
-    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
+    except Exception as error:  # the errors of the Hub and of its HTTP client have no common class
         files = None
         reason = type(error).__name__  # its text can have a URL with credentials
     if not files:  # vLLM tries the cache
-        message = "%s: the hub does not list its files (%s), so it is not checked that they are safetensors"
+        message = "%s: the Hub did not list its files (%s), so the safetensors check is skipped"
         logger.warning(message, model, reason)
         return
     suffixes = {Path(file.rfilename).suffix for file in files if "/" not in file.rfilename}  # vLLM reads no subfolder
@@ -142,7 +142,7 @@ def shorten_socket_paths() -> None:
 
 
 def make_model_options(config: ModelConfig, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns vLLM's arguments, extended so that it loads the same model as a training with this configuration.
+    """Returns vLLM's arguments, extended to load the same model that training loads with this configuration.
 
     options: the other arguments. Raises ConfigError if vLLM does not support `model.rope`.
     """
@@ -170,10 +170,10 @@ def load_engine(
     options: Mapping[str, Any] | None = None,
     asynchronous: bool = False,
 ) -> "LLM | AsyncLLM":
-    """Returns a vLLM engine for a hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
+    """Returns a vLLM engine for a Hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
 
     max_model_len: None for as much of the model's context as fits.
-    options: further arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
+    options: extra arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and
     ModelError if vLLM is not installed or cannot load the model.
     """
     check_vllm(folder)
@@ -191,7 +191,7 @@ def load_engine(
     known_keys = [field.name for field in dataclasses.fields(EngineArgs)]
     for key in options or {}:
         if key not in known_keys:
-            raise ConfigError(f"engine.{key}", "is not an engine argument of vLLM.", suggest_name(key, known_keys))
+            raise ConfigError(f"engine.{key}", "is not a vLLM engine argument.", suggest_name(key, known_keys))
     if not use_gpu and (dtype != "auto" or not has_native_bf16(torch.device("cpu")) or needs_more_than_bf16(folder)):
         dtype = resolve_cpu_dtype(dtype, folder)
     engine_args: dict[str, Any] = {
@@ -244,7 +244,7 @@ def make_sampling_params(
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
     except (ValueError, VLLMClientError) as error:
-        raise ConfigError("sampling", f"vLLM refuses it: {_extract_reason(error)}") from None
+        raise ConfigError("sampling", f"vLLM rejected it: {_extract_reason(error)}") from None
 
 
 def derive_seed(seed: int, key: str | int) -> int:
@@ -254,14 +254,14 @@ def derive_seed(seed: int, key: str | int) -> int:
 
 
 def make_final_only_params(*, n: int) -> "SamplingParams":
-    """Returns parameters with which `generate` yields one output, at the end. vLLM does not export this option."""
+    """Returns parameters that make `generate` yield only the final output. vLLM doesn't export this option."""
     from vllm.sampling_params import RequestOutputKind, SamplingParams
 
     return SamplingParams(n=n, max_tokens=None, output_kind=RequestOutputKind.FINAL_ONLY)
 
 
 def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":
-    """Returns a copy of parameters with which `generate` yields one output, at the end, also for a stream."""
+    """Returns a copy of the parameters that makes `generate` yield only the final output, even when streaming."""
     from vllm.sampling_params import RequestOutputKind
 
     params = params.clone()
@@ -270,7 +270,7 @@ def copy_as_final_only(params: "SamplingParams") -> "SamplingParams":
 
 
 def make_lora_request(name: str, lora_id: int, folder: str) -> "LoRARequest":
-    """Returns the `lora_request` with which an engine uses the adapter in a folder. vLLM does not export its class.
+    """Returns the `lora_request` for an adapter folder. vLLM doesn't export its class.
 
     lora_id: positive, and different for each adapter of an engine.
     """

@@ -1,10 +1,10 @@
-"""Makes and recognizes vLLM's exceptions, which it does not export."""
+"""Creates and recognizes exceptions that vLLM doesn't export."""
 
 
 def make_validation_error(message: str, parameter: str | None = None) -> Exception:
-    """Returns an exception to which vLLM's routes respond with status 400, each in the error format of its API.
+    """Returns an exception that vLLM's routes turn into a 400 response in their API's error format.
 
-    parameter: name of the invalid field of the request.
+    parameter: name of the invalid request field.
     """
     from vllm.exceptions import VLLMValidationError
 
@@ -12,14 +12,14 @@ def make_validation_error(message: str, parameter: str | None = None) -> Excepti
 
 
 def is_invalid_request(error: BaseException) -> bool:
-    """Returns whether vLLM has refused one request and keeps running. Not all of these errors are ValueErrors."""
+    """Returns whether vLLM rejected a single request and is still running. Not all such errors are ValueErrors."""
     from vllm.exceptions import VLLMClientError
 
     return isinstance(error, ValueError | VLLMClientError)
 
 
 def is_engine_dead(error: BaseException) -> bool:
-    """Returns whether a call has failed because the engine's process has died, whatever the arguments were."""
+    """Returns whether a call failed because the engine process died, rather than because of its arguments."""
     from vllm.v1.engine.exceptions import EngineDeadError
 
     return isinstance(error, EngineDeadError)

@@ -1,4 +1,4 @@
-"""Types of vLLM that it does not export. Import them under TYPE_CHECKING, because this module imports vLLM."""
+"""Types that vLLM doesn't export. Import them under TYPE_CHECKING, because this module imports vLLM."""
 
 from vllm.entrypoints.openai.models.serving import OpenAIServingModels
 from vllm.lora.request import LoRARequest

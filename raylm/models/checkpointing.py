@@ -1,9 +1,9 @@
-"""Gradient checkpointing: decoder blocks keep only their inputs, and compute their activations again in the backward
-pass. With offloading, these inputs wait in host memory.
+"""Gradient checkpointing saves memory by keeping only each decoder block's input and recomputing its activations in the
+backward pass. Offloading moves these inputs to host memory.
 
-Inputs are offloaded in parts of one size. PyTorch rounds pinned allocations up to a power of two and never releases
-them, so full tensors (`save_on_cpu`, which transformers uses) can need twice their size, and more if the length of
-micro-batches varies. Copies run on the stream of the computation and do not overlap with it.
+Inputs are offloaded in fixed-size chunks. PyTorch rounds pinned allocations up to a power of two and never frees them,
+so whole tensors (`save_on_cpu`, which Transformers uses) can take twice their size, or more if micro-batch lengths
+vary. Copies run on the compute stream and don't overlap with computation.
 """
 
 from collections.abc import Callable

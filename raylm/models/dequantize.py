@@ -2,7 +2,7 @@
 
 For DeepSeek V3 and gpt-oss, these files are the originals. The converted folder is an ordinary model: it can be
 memory-mapped, and keeps the fp32 tensors and those that only vLLM reads. The cost is two bytes of disk space per
-weight. transformers' `dequantize=True` needs none, but it derives the size of a block from the number of scales, which
+weight. Transformers' `dequantize=True` needs none, but it derives the size of a block from the number of scales, which
 gives wrong values if the last block is partial. bitsandbytes' files include their lookup tables, so converting them
 doesn't need that optional package.
 """
@@ -51,7 +51,7 @@ _BNB_TABLES = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
 _BNB_STATE = ".quant_state.bitsandbytes__"
 _WEIGHT_SCALE = re.compile(r"(weight_scale\w*|_scale_inv|\.absmax)$")
 _KV_CACHE_SCALE = re.compile(r"attn\.(\w+\.)?(q|k|v|kv|prob_output)_scale$")
-_OTHER_COPY = "Use a copy of the model in bf16."
+_OTHER_COPY = "Use a bf16 copy of the model."
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,23 +99,23 @@ def describe_converted(hf_config: "PreTrainedConfig") -> None:
 def check_convertible(config_json: Mapping[str, Any], files: Sequence[Path], name: str) -> None:
     """Raises ModelError for an unknown variant of a converted format. Reads no weights.
 
-    files: with the weights; empty if they are not downloaded yet.
+    files: the weight files; empty if they are not downloaded yet.
     name: the model, for messages.
     """
     quantization = get_quantization(config_json)
     if quantization.get("quant_method") == "mxfp4" and config_json.get("model_type") != "gpt_oss":
         raise ModelError(name, "has MXFP4 weights, which can be converted only for gpt-oss.", _OTHER_COPY)
     if "fp4" in f"{quantization.get('store_dtype')} {config_json.get('expert_dtype')}":
-        raise ModelError(name, "has FP8 weights with experts in 4 bits, which cannot be converted.", _OTHER_COPY)
+        raise ModelError(name, "has FP8 weights with 4-bit experts, which cannot be converted.", _OTHER_COPY)
     if files:
         _plan_files(files, quantization, name)
 
 
 def convert_to_bf16(folder: Path, files: Sequence[Path], name: str) -> Path:
-    """Returns the folder in the cache with the bf16 form of a model. Converts it unless that was done before.
+    """Returns the cache folder with a model's bf16 copy, converting it on first use.
 
-    folder: a model folder, or a snapshot in the cache of the hub. Its configuration has passed `check_convertible`.
-    files: those with its weights.
+    folder: a model folder, or a snapshot in the Hub cache. Its configuration has passed `check_convertible`.
+    files: its weight files.
     name: the model, for messages.
 
     Raises ModelError for an unknown variant, or if the disk has too little space.
@@ -124,7 +124,7 @@ def convert_to_bf16(folder: Path, files: Sequence[Path], name: str) -> Path:
 
 
 def find_converted_snapshot(snapshot: Path) -> Path | None:
-    """Returns the bf16 form of a snapshot in the cache of the hub, if it exists. The snapshot needs no weights."""
+    """Returns the bf16 form of a snapshot in the Hub cache, if it exists. The snapshot needs no weights."""
     name = _name_snapshot(snapshot)
     folder = get_user_cache() / f"{name}-{_CONVERSION}"
     return folder if name and folder.is_dir() else None
@@ -139,7 +139,7 @@ def get_quantization(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _name_snapshot(folder: Path) -> str | None:
-    """Returns the repository and the commit of a snapshot in the cache of the hub, and None for other folders."""
+    """Returns the repository and the commit of a snapshot in the Hub cache, and None for other folders."""
     repository = folder.parent.parent.name
     if folder.parent.name == "snapshots" and repository.startswith("models--"):
         return f"{repository.removeprefix('models--')}-{folder.name[:12]}"
@@ -159,14 +159,14 @@ def _write_folder(source: Path, files: Sequence[Path], name: str, target: Path) 
     plans = _plan_files(files, get_quantization(config_json), name)
     total_bytes = sum(tensor.num_bytes for plan in plans for tensor in plan.values())
     size = f"{format_gib(total_bytes)} GiB"
-    remedy = "Make room, or set XDG_CACHE_HOME to a folder on a larger disk."
+    remedy = "Free up space, or set XDG_CACHE_HOME to a folder on a larger disk."
     try:
         with work_folder(target) as work:
             free_bytes = shutil.disk_usage(work).free
             if free_bytes < total_bytes:
                 problem = f"needs {size} in bf16, but {target.parent} has only {format_gib(free_bytes)} GiB free."
                 raise ModelError(name, problem, remedy)
-            logger.info("converting %s to bf16, once: %s in %s", name, size, target)
+            logger.info("converting %s to bf16 (first use only): %s in %s", name, size, target)
             scratch = work / "new"
             scratch.mkdir()
             copy_model_files(source, scratch)
@@ -267,8 +267,8 @@ def _plan_files(files: Sequence[Path], quantization: Mapping[str, Any], name: st
     for key in sorted(kept):
         tensor = stored[key]
         if _WEIGHT_SCALE.search(key) or (tensor.itemsize == 1 and tensor.dtype != torch.bool):
-            problem = f"has an unknown variant of quantization: {key} is {tensor.dtype} of shape {list(tensor.shape)}"
-            raise ModelError(name, f"{problem}, and its weight and scales do not fit together.", _OTHER_COPY)
+            problem = f"has an unknown quantization variant: {key} is {tensor.dtype} of shape {list(tensor.shape)}"
+            raise ModelError(name, f"{problem}, and its weight and scales do not match.", _OTHER_COPY)
     plans = []
     for handle in handles:
         plan = dict(converted[key] for key in handle.offset_keys() if key in converted)

@@ -37,7 +37,7 @@ class Matrix:
 
 
 def list_matrices(model: "PreTrainedModel | PeftModel") -> dict[str, Matrix]:
-    """Returns the matrices of a transformers or PEFT model by parameter name. Must be called before weights are
+    """Returns the matrices of a Transformers or PEFT model by parameter name. Must be called before weights are
     sharded."""
     unwrapped = unwrap_model(model)
     head = {id(parameter) for parameter in get_head(unwrapped).parameters()}

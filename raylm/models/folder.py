@@ -1,4 +1,4 @@
-"""Model folders: resolves `model.path` to one that transformers and vLLM can load, and writes new ones completely.
+"""Resolves `model.path` to a folder that Transformers and vLLM can load, and safely writes new model folders.
 
 GGUF files are dequantized once into a Hugging Face folder in the user's cache. vLLM's GGUF reader does not support
 every device, and training, serving and evaluation should use the same weights. The cost is two bytes of disk space
@@ -42,12 +42,12 @@ logger = logging.getLogger(__name__)
 _RUNS = "runs/"
 """Folder of runs in the default of `run.dir`."""
 _EXPORTS = ("export", "best/export")
-"""Folder of the exported model in the folder of a run, and in that of a sweep."""
+"""The exported model's subfolder in a run directory and in a sweep directory."""
 _CONVERSION = "v3"
 """Version of the GGUF conversion, which is part of the folder names. Increase it when the conversion changes, so that
 old folders are not reused."""
 _COMMIT = "_commit_hash"
-"""Attribute of a transformers configuration. transformers does not set it, and never writes it to config.json."""
+"""Attribute of a Transformers configuration. Transformers does not set it, and never writes it to config.json."""
 _INDEX = "model.safetensors.index.json"
 _LARGE_BYTES = 32 * 2**20
 _SIGNATURE = "\n<!-- written by raylm: "
@@ -69,7 +69,7 @@ _MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 @dataclass(frozen=True, slots=True)
 class ModelLocation:
-    """The resolved `model.path`: a hub id, a URI, or the absolute path of a folder or a GGUF file."""
+    """The resolved `model.path`: a Hub id, a URI, or the absolute path of a folder or a GGUF file."""
 
     kind: Literal["hub", "uri", "folder", "gguf"]
     path: str
@@ -92,18 +92,18 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
         return ModelLocation("folder", str(local.resolve()))
     if local.is_file():
         if local.suffix != ".gguf":
-            raise ModelError(path, "is a file, but not a .gguf file.", "Use a hub id, a model folder or a GGUF file.")
+            raise ModelError(path, "is a file, but not a .gguf file.", "Use a Hub id, a model folder or a GGUF file.")
         _refuse_pointers([local])
         return ModelLocation("gguf", str(local.resolve()))
     if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
-        raise ModelError(path, "there is no such file or folder.", "Use a hub id, a model folder or a GGUF file.")
-    if path.startswith(_RUNS):  # without this check, the hub would be asked, which takes long
-        raise ModelError(path, "there is no such file or folder.", "Use the folder of a model that a run has exported.")
+        raise ModelError(path, "there is no such file or folder.", "Use a Hub id, a model folder or a GGUF file.")
+    if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
+        raise ModelError(path, "there is no such file or folder.", "Use a run's exported model folder.")
     return ModelLocation("hub", path)
 
 
 def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
-    """Returns a hub id or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
+    """Returns a Hub id or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
 
     needs_weights: see `locate_model`.
     """
@@ -117,7 +117,7 @@ def resolve_model_folder(path: str, revision: str | None = None, *, needs_weight
 
 
 def resolve_local_model(path: str) -> str:
-    """Returns a folder or hub id that transformers and vLLM can load on this node. Downloads the weights at a URI."""
+    """Returns a folder or Hub id that Transformers and vLLM can load on this node. Downloads the weights at a URI."""
     return resolve_model_folder(fetch_model(path, weights=True))
 
 
@@ -141,7 +141,7 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
 def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
     """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
 
-    model: folder, URI or hub id. Returns the hub id if its download fails; the library that loads it reports why.
+    model: folder, URI or Hub id. Returns the Hub id if its download fails; the library that loads it reports why.
     """
     from transformers.utils import cached_file
 
@@ -155,7 +155,7 @@ def fetch_model_files(names: Sequence[str], model: str, revision: str | None = N
 
 
 def find_exported_model(path: str) -> str:
-    """Returns the path of the exported model for the directory of a run or sweep, and other paths unchanged."""
+    """Returns the exported model's path for a run or sweep directory. Returns other paths unchanged."""
     folder = open_model_uri(path) if get_scheme(path) else to_local_path(path)
     for name in _EXPORTS:
         export = folder / name
@@ -165,7 +165,7 @@ def find_exported_model(path: str) -> str:
 
 
 def derive_model_name(path: str) -> str:
-    """Returns the last part of a path or hub id without .gguf. The exported model of a run or sweep has the name of its
+    """Returns the last part of a path or Hub id without .gguf. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
     if get_scheme(path):
         path = format_path(path)
@@ -174,7 +174,7 @@ def derive_model_name(path: str) -> str:
 
 
 def find_downloaded_commit(path: str, revision: str | None = None) -> str | None:
-    """Returns the commit of a hub model. Returns `revision` for other models, and if the model is not downloaded."""
+    """Returns the commit of a Hub model. Returns `revision` for other models, and if the model is not downloaded."""
     from transformers.utils.hub import try_to_load_from_cache
 
     if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
@@ -184,20 +184,20 @@ def find_downloaded_commit(path: str, revision: str | None = None) -> str | None
 
 
 def record_origin(hf_config: "PreTrainedConfig", path: str, revision: str | None) -> None:
-    """Records in a loaded configuration from where exports take further files, and what adapters name as their base.
-    That is never the bf16 form of a quantized model, which only this machine has."""
+    """Records a loaded config's origin, which exports copy extra files from and adapters name as their base. It's never
+    a quantized model's bf16 copy, which exists only on this machine."""
     hf_config.name_or_path = resolve_model_folder(path, revision, needs_weights=False)
     setattr(hf_config, _COMMIT, find_downloaded_commit(path, revision))
 
 
 def get_loaded_commit(hf_config: "PreTrainedConfig") -> str | None:
-    """Returns the commit that `record_origin` has recorded for a hub model."""
+    """Returns the commit that `record_origin` has recorded for a Hub model."""
     return getattr(hf_config, _COMMIT, None)
 
 
 def resolve_commit(path: str, revision: str | None = None) -> str | None:
-    """Returns the commit that a revision of a hub model names now, and downloads its configuration. Returns `revision`
-    for other models, and if the download fails."""
+    """Resolves a Hub model's revision to its current commit and downloads its config. Returns `revision` for other
+    models, or if the download fails."""
     if get_scheme(path) or locate_model(path, needs_weights=False).kind != "hub":
         return revision
     fetch_model_files(["config.json"], path, revision)
@@ -208,7 +208,7 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     """Returns a fingerprint that changes with the content of a model, but not with its folder or its sharding.
 
     Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
-    downloaded commit of a hub model.
+    downloaded commit of a Hub model.
     """
     location = locate_model(path)
     if location.kind == "hub":
@@ -235,7 +235,7 @@ def has_score_head(architectures: Sequence[str] | None) -> bool:
 
 
 def is_embedding_model(model: str) -> bool:
-    """Returns whether a folder or hub model has the files of sentence-transformers, or a class without an output
+    """Returns whether a folder or Hub model has the files of sentence-transformers, or a class without an output
     layer."""
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
@@ -255,7 +255,7 @@ def list_model_files(folder: PathT) -> list[PathT]:
 
 
 def sign_card(card: str) -> str:
-    """Adds a digest to a model card, so that one which the user has changed is not replaced."""
+    """Adds a digest to a model card, so that a card the user has edited isn't overwritten."""
     return f"{card}{_SIGNATURE}{hashlib.sha256(card.encode()).hexdigest()[:16]} -->\n"
 
 
@@ -288,7 +288,7 @@ def copy_model_files(source: Path, target: Path) -> None:
 
 
 def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
-    """Returns the content of config.json of a folder or hub model; empty if there is none."""
+    """Returns the content of config.json of a folder or Hub model; empty if there is none."""
     return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
 
 
@@ -319,7 +319,7 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
         if export:
             remedy = f"Its model is {folder / export}."
         elif (folder / "checkpoints").is_dir():
-            remedy = f"Export the model of this run: raylm export {folder}"
+            remedy = f"Export this run's model: raylm export {folder}"
         elif (folder / "adapter" / "adapter_config.json").is_file():
             remedy = f"Merge its adapter into a model: raylm adapter merge {folder / 'adapter'} --output FOLDER"
         raise ModelError(str(folder), "has no config.json, so it is not a model folder.", remedy)
@@ -364,7 +364,7 @@ def check_weight_files(folder: AnyPath) -> None:
 
 @contextmanager
 def hide_deepspeed() -> Iterator[None]:
-    """Prevents transformers from importing DeepSpeed when it saves a model. The import takes more than a second, and
+    """Prevents Transformers from importing DeepSpeed when it saves a model. The import takes more than a second, and
     logs a warning on machines without a GPU."""
     sys.modules.setdefault("deepspeed", None)  # type: ignore[arg-type]  # importlib.util.find_spec then finds none
     try:
@@ -379,7 +379,7 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
     """Yields a temporary folder, which replaces `target` when the block ends without an error. Files that the user has
     added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
 
-    hf_config: the transformers configuration that the block writes. config.json then keeps the keys of its base.
+    hf_config: the Transformers configuration that the block writes. config.json then keeps the keys of its base.
     """
 
     def keep_files(work: Path) -> None:
@@ -409,12 +409,12 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
 
 
 def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
-    """Adds the keys that transformers 4 reads (models/export/legacy_keys.py)."""
+    """Adds the keys that Transformers 4 reads (models/export/legacy_keys.py)."""
     config = read_json(folder / "config.json")
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
     if hf_config is not None and hf_config.name_or_path:
-        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid hub id
+        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid Hub id
             base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
     add_config_keys(config, base, hf_config)
     add_tokenizer_keys(tokenizer_config)
@@ -424,8 +424,8 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
 
 
 def digest_file(file: Path) -> str:
-    """Returns the SHA-256 of a file. The cache stores that of a large file by path, size and times, because every
-    process of a run needs it, and hashing 40 GB takes minutes."""
+    """Returns a file's SHA-256. Large files' digests are cached by path, size and timestamps, because every process in
+    a run needs them and hashing 40 GB takes minutes."""
     stat = file.stat()
     if stat.st_size < _LARGE_BYTES:
         return hashlib.sha256(file.read_bytes()).hexdigest()
@@ -434,7 +434,7 @@ def digest_file(file: Path) -> str:
     if cache_file.is_file():
         return cache_file.read_text()
     if stat.st_size > 2**30:
-        logger.info("computing the digest of %s, once", file)
+        logger.info("computing the digest of %s (first use only)", file)
     with file.open("rb") as handle:
         digest = hashlib.file_digest(handle, "sha256").hexdigest()
     with contextlib.suppress(OSError):  # the cache may be read-only
@@ -473,7 +473,7 @@ def _convert_gguf(file: Path, target: Path) -> None:
 
 @contextmanager
 def hide_progress_bars() -> Iterator[None]:
-    """Hides the progress bars of transformers within the block, which would break the progress line."""
+    """Hides Transformers' progress bars within the block, since they would garble the progress line."""
     from transformers.utils import logging
 
     was_enabled = logging.is_progress_bar_enabled()

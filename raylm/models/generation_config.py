@@ -1,6 +1,6 @@
 """Checks and repairs the generation settings of a model (generation_config.json).
 
-transformers loads some settings that it refuses to save, for example a temperature without `do_sample=true`, or
+Transformers loads some settings that it refuses to save, for example a temperature without `do_sample=true`, or
 `pad_token_id: -1`. Many published models have them, so they are repaired when the model is loaded.
 """
 
@@ -20,11 +20,11 @@ GENERATION_FILE = "generation_config.json"
 DEFAULT_SAMPLING = {"do_sample": True, "temperature": 0.3, "top_p": 0.9}
 """Sampling settings of an export whose base model has none. Without them, vLLM samples at temperature 1.0."""
 _NEUTRAL = {"temperature": (0, 1), "top_k": (-1, 0, 50), "top_p": (1,), "min_p": (0,), "typical_p": (1,)}
-"""Values without effect, or for greedy decoding. Older versions of transformers wrote them to every file."""
+"""Values without effect, or for greedy decoding. Older versions of Transformers wrote them to every file."""
 
 
 def check_generation_config(folder: str, revision: str | None, name: str) -> None:
-    """Raises ModelError if transformers cannot load the generation settings of a model. folder: a folder or hub id."""
+    """Raises ModelError if Transformers cannot load the generation settings of a model. folder: a folder or Hub id."""
     from transformers import GenerationConfig
 
     folder = fetch_model(folder, weights=False)
@@ -34,11 +34,11 @@ def check_generation_config(folder: str, revision: str | None, name: str) -> Non
         if isinstance(error, OSError) and not (Path(folder) / GENERATION_FILE).exists():
             return  # most base models have no such file
         problem = f"{GENERATION_FILE} is not valid: {first_line(error)}"
-        raise ModelError(name, problem, "Correct the file, or delete it.") from None
+        raise ModelError(name, problem, "Fix or delete the file.") from None
 
 
 def repair_generation_config(generation_config: "GenerationConfig") -> "GenerationConfig":
-    """Returns a copy without the entries that transformers refuses to save.
+    """Returns a copy without the entries that Transformers refuses to save.
 
     If a sampling value is set, `do_sample` becomes true, because vLLM uses these values regardless of `do_sample`.
     """
@@ -49,7 +49,7 @@ def repair_generation_config(generation_config: "GenerationConfig") -> "Generati
     while accepted := next((key for key in entries if _is_valid({**valid, key: entries[key]})), None):
         valid[accepted] = entries.pop(accepted)
     if entries:
-        logger.warning("%s: ignored %s, which transformers refuses to save", GENERATION_FILE, entries)
+        logger.warning("%s: ignored %s, which Transformers refuses to save", GENERATION_FILE, entries)
     return GenerationConfig(**valid)
 
 

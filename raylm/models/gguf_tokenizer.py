@@ -1,9 +1,9 @@
 """Reads and writes the tokenizers of GGUF files.
 
-transformers reads vocabulary and merges from GGUF files, but ignores settings that change token ids: the names of some
+Transformers reads vocabulary and merges from GGUF files, but ignores settings that change token ids: the names of some
 pre-tokenizers, `add_bos_token`, `add_eos_token`, `add_space_prefix`, and special tokens outside the byte alphabet, such
 as DeepSeek's. So this module builds byte-level tokenizers itself. For SentencePiece vocabularies, it applies these
-settings to the tokenizer that transformers builds.
+settings to the tokenizer that Transformers builds.
 """
 
 import json
@@ -31,7 +31,7 @@ _SPECIAL_TOKENS = {
 
 
 class NeedsConverterError(ModelError):
-    """A model that raylm can't write as GGUF, but llama.cpp's converter may. `where` is its folder or hub id."""
+    """A model that raylm can't write as GGUF, but llama.cpp's converter may. `where` is its folder or Hub id."""
 
 
 class PreTokenizer(NamedTuple):
@@ -104,12 +104,12 @@ PRE_TOKENIZERS: dict[str, PreTokenizer] = {
     }.items()
     for name in names
 }
-"""Name in GGUF files -> pre-tokenizer of a byte-level tokenizer. Defaults are those of llama.cpp
+"""Name in GGUF files -> pre-tokenizer of a byte-level tokenizer. Defaults follow llama.cpp
 (src/llama-vocab.cpp)."""
 
 
 def load_gguf_tokenizer(file: Path) -> "PreTrainedTokenizerFast":
-    """Returns the tokenizer of a GGUF file as a transformers tokenizer.
+    """Returns the tokenizer of a GGUF file as a Transformers tokenizer.
 
     Raises ModelError if the tokenizer is byte-level and PRE_TOKENIZERS does not have its pre-tokenizer.
     """
@@ -151,11 +151,11 @@ def _find_pre_tokenizer(file: Path, metadata: dict[str, Any]) -> PreTokenizer:
         return PRE_TOKENIZERS[name]
     problem = "does not name its pre-tokenizer (tokenizer.ggml.pre)"
     if name:
-        problem = f"has the unknown pre-tokenizer {name!r}"
+        problem = f"has an unknown pre-tokenizer {name!r}"
     raise ModelError(
         str(file),
-        f"{problem}: texts would get wrong token ids.",
-        "Use the original model from the hub, or a GGUF file with one of these: " + ", ".join(PRE_TOKENIZERS) + ".",
+        f"{problem}: text would get the wrong token ids.",
+        "Use the original model from the Hub, or a GGUF file with one of these: " + ", ".join(PRE_TOKENIZERS) + ".",
     )
 
 
@@ -193,7 +193,7 @@ def _list_added_tokens(metadata: dict[str, Any], vocabulary: dict[str, int]) -> 
     return [
         {"id": token_id, "content": token, "special": kind == _CONTROL, **flags}
         for token_id, (token, kind) in enumerate(zip(metadata[f"{_KEY}tokens"], kinds, strict=False))
-        # transformers writes Gemma's tokens of several spaces with "▁". Merges produce them, so they are omitted here.
+        # Transformers writes Gemma's tokens of several spaces with "▁". Merges produce them, so they are omitted here.
         if kind in (_CONTROL, _USER_DEFINED) and vocabulary.get(token) == token_id
     ]
 
@@ -207,7 +207,7 @@ def write_gguf_tokenizer(
     vocab_size: number of tokens in the embedding.
     ends: ids of the tokens that end completions.
 
-    Raises NeedsConverterError if llama.cpp would split texts in another way.
+    Raises NeedsConverterError if llama.cpp would split text differently.
     """
     tree = json.loads(tokenizer.backend_tokenizer.to_str())
     model = tree["model"]

@@ -1,4 +1,4 @@
-"""Generates short greedy completions for tokenized rows of a dataset, to show next to the rows' own assistant turns."""
+"""Generates short greedy completions for dataset examples, to show next to the expected responses."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,8 +19,8 @@ MAX_TOKENS = 48
 
 
 def split_last_turn(ids: np.ndarray, mask: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
-    """Returns the tokens before the last assistant turn, and those of the turn. None if there is no prompt, as
-    in plain text. ids, mask: (n,) tokens, and whether they carry loss."""
+    """Splits tokens into the prompt and the last assistant turn. Returns None if there's no prompt, as in plain text.
+    ids, mask: (n,) tokens, and whether each counts toward the loss."""
     starts = np.flatnonzero(mask & ~np.append(False, mask[:-1]))
     if not len(starts) or not starts[-1]:
         return None
@@ -34,7 +34,7 @@ def generate_greedy_completions(
     rows: Iterable[tuple[np.ndarray, np.ndarray]],
     show: Callable[[list[int], list[int]], str],
 ) -> list[dict[str, str]]:
-    """Returns `build_samples` for a transformers or PEFT model with all weights."""
+    """Returns `build_samples` for a Transformers or PEFT model with all weights."""
     return build_samples(partial(generate_greedy_tokens, model), tokenizer, rows, show)
 
 

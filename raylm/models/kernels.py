@@ -19,5 +19,5 @@ def find_package_problem(distribution: str, module: str) -> str:
     try:
         importlib.import_module(module)
     except Exception as error:  # compiled packages raise OSError, RuntimeError and others
-        return f"a working package {distribution} (the installed one cannot be imported: {first_line(error)})"
+        return f"a working {distribution} package (the installed one cannot be imported: {first_line(error)})"
     return ""

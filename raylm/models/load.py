@@ -1,6 +1,6 @@
-"""Loads models and their configurations, and makes the checks that need no weights.
+"""Loads models and their configs, and runs the checks that don't need weights.
 
-In models/, `config` is raylm's configuration, such as a ModelConfig, and `hf_config` is that of transformers.
+Throughout models/, `config` is a raylm config, such as ModelConfig, and `hf_config` is a Transformers config.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
-    """Returns the transformers configuration of a model, or of its bf16 form if it `is_converted`. Raises
+    """Returns the Transformers configuration of a model, or of its bf16 form if it `is_converted`. Raises
     ModelError."""
     from transformers import AutoConfig
 
@@ -92,7 +92,7 @@ def check_max_seq_len(
     if limit is not None and max_seq_len > limit:
         raise ModelError(
             setting,
-            f"{max_seq_len} is above the maximum context of {config.path}, {limit} tokens.",
+            f"{max_seq_len} exceeds the maximum context of {config.path}, {limit} tokens.",
             f"Set {setting}={limit} or less, or {alternative}.",
         )
 
@@ -106,7 +106,7 @@ def get_quantization_method(quantization_config: Mapping[str, Any]) -> str | Non
 
 
 def check_quantization(hf_config: "PreTrainedConfig", name: str) -> None:
-    """Raises ModelError if the weights are quantized in a format that transformers cannot read, such as MLX's."""
+    """Raises ModelError if the weights are quantized in a format that Transformers cannot read, such as MLX's."""
     # Older files of MLX have only the second key.
     quantization_config = getattr(hf_config, "quantization_config", None) or getattr(hf_config, "quantization", None)
     if not quantization_config or not isinstance(quantization_config, Mapping):
@@ -121,7 +121,7 @@ def check_not_quantized(folder: Path) -> None:
     config = read_json(folder / "config.json")
     parts = (config, config.get("text_config") or {})
     if any(part.get("quantization_config") or part.get("quantization") for part in parts):
-        raise ModelError(str(folder), "is quantized already.", "Use the original model.")
+        raise ModelError(str(folder), "is already quantized.", "Use the original model.")
 
 
 def check_num_labels(hf_config: "PreTrainedConfig", name: str) -> None:
@@ -131,7 +131,7 @@ def check_num_labels(hf_config: "PreTrainedConfig", name: str) -> None:
 
 
 def check_attention_support(config: ModelConfig, hf_config: "PreTrainedConfig") -> None:
-    """Raises ModelError if the class of a model does not support the implementation that `model.attention` names."""
+    """Raises ModelError if a model's class does not support the implementation that `model.attention` names."""
     if config.attention != "auto" and config.attention in _find_unsupported_attention(hf_config):
         where = f"model.attention={config.attention}"
         raise ModelError(where, "needs a model class that supports it.", "Set model.attention=auto.")
@@ -140,7 +140,7 @@ def check_attention_support(config: ModelConfig, hf_config: "PreTrainedConfig") 
 def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -> None:
     """Raises ModelError if packed sequences can be longer than the chunks of chunked attention (Llama 4).
 
-    transformers counts chunks from the start of the packed sequence, not from the start of each sequence in it, and
+    Transformers counts chunks from the start of the packed sequence, not from the start of each sequence in it, and
     `segments` does not support chunks. Within one chunk, chunked attention is the same as causal attention.
     """
     text_config = hf_config.get_text_config()
@@ -148,7 +148,7 @@ def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -
     if "chunked_attention" in (getattr(text_config, "layer_types", None) or ()) and packed_tokens > chunk:
         raise ModelError(
             "data.max_seq_len",
-            f"a packed sequence can have {packed_tokens} tokens, but this model has attention in chunks of "
+            f"a packed sequence can have {packed_tokens} tokens, but this model computes attention in chunks of "
             f"{chunk} tokens, which is supported only for packed sequences that fit into one chunk.",
             f"Set data.max_seq_len x training.micro_batch_size to {chunk} or less.",
         )
@@ -159,9 +159,9 @@ def load_model(
 ) -> "PreTrainedModel":
     """Loads a causal language model in fp32 on `device`, with attention for packed sequences. Raises ModelError.
 
-    precision: precision of a step, on which the choice of the attention implementation depends.
+    precision: the training precision, which affects the choice of attention implementation.
     scores: load a reward model.
-    options: further arguments of `from_pretrained`.
+    options: extra arguments for `from_pretrained`.
     """
     hf_config = load_model_config(config)
     text_attention = select_attention(config, hf_config, device, precision=precision)
@@ -220,7 +220,7 @@ class _JoinedExperts(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> torch.Tensor:
         kwargs = kwargs or {}
-        dims = {torch.stack: (2, 0), torch.cat: (3, 1)}.get(function)  # transformers' MergeModulelist and Concatenate
+        dims = {torch.stack: (2, 0), torch.cat: (3, 1)}.get(function)  # Transformers' MergeModulelist and Concatenate
         if dims is None or dims != (args[0][0].ndim, kwargs.get("dim")):
             return function(*args, **kwargs)
         joined = self._empty_like(function([part.to("meta") for part in args[0]], **kwargs))
@@ -241,9 +241,9 @@ class _JoinedExperts(TorchFunctionMode):
 
 
 def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dtype:
-    """Returns the data type of most bytes in the files of a model.
+    """Returns the dominant dtype in a model's files, by bytes.
 
-    download: download the weights of a hub model. If this machine has no weights, returns the type that config.json
+    download: download a Hub model's weights. If this machine has no weights, returns the type that config.json
         names, or fp32. Without it, nothing is converted, and a model that `is_converted` counts as bf16.
     """
     if not download and is_converted(config):
@@ -259,7 +259,7 @@ def read_stored_dtype(config: ModelConfig, *, download: bool = True) -> torch.dt
 def select_attention(
     config: ModelConfig, hf_config: "PreTrainedConfig", device: torch.device, *, precision: str
 ) -> str:
-    """Returns the name in transformers of the attention implementation for a model. Raises ModelError."""
+    """Returns Transformers' name for the attention implementation to use. Raises ModelError."""
     text_config = hf_config.get_text_config()
     traits = AttentionTraits(
         unsupported=_find_unsupported_attention(hf_config),
@@ -271,7 +271,7 @@ def select_attention(
 
 
 def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]:
-    """Returns the attention implementations that the class of the model does not support."""
+    """Returns the attention implementations that the model's class does not support."""
     model_class = _get_auto_class(hf_config)._model_mapping.get(type(hf_config), None)
     flash = ("varlen", "flash_attention_2", "flash_attention_3", "flash_attention_4")
     required_attributes = dict.fromkeys(flash, "_supports_flash_attn") | {"flex_attention": "_supports_flex_attn"}
@@ -310,19 +310,19 @@ def build_meta_model(
             return auto_class.from_config(hf_config, trust_remote_code=config.trust_remote_code)
         except ValueError as error:
             if scores:
-                problem = f"cannot become a reward model: transformers has no classifier for {hf_config.model_type}."
+                problem = f"cannot become a reward model: Transformers has no classifier for {hf_config.model_type}."
                 raise ModelError(config.path, problem, "Use another model.") from None
             raise _make_load_error(config.path, error) from None
 
 
 def load_as_stored(config: ModelConfig, **options: Any) -> "PreTrainedModel":
-    """Loads a causal language model on the CPU, in the data type of its files. options: further arguments of
+    """Loads a causal language model on the CPU, in the data type of its files. options: extra arguments for
     `from_pretrained`. Raises ModelError."""
     return _load_language_model(config, load_model_config(config), dtype=read_stored_dtype(config), **options)
 
 
 def _get_auto_class(hf_config: "PreTrainedConfig") -> "type[AutoModelForCausalLM | AutoModelForImageTextToText]":
-    """Returns the class of transformers that creates a language model from this configuration.
+    """Returns the class of Transformers that creates a language model from this configuration.
 
     It is the class of the published weights. For some of them, such as Qwen 3.5, there is also a class for text only,
     which would save the memory of the vision tower. But its modules have other names, so vLLM would ignore adapters.
@@ -366,8 +366,8 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     check_generation_config(resolve_model_folder(config.path, config.revision), config.revision, config.path)
     model, missing = _from_pretrained(_get_auto_class(hf_config), config, **options)
     if missing:
-        problem = f"has no weights for {min(missing)}, which would be random."
-        raise ModelError(config.path, problem, "Use the original model, or a copy with transformers' weight names.")
+        problem = f"has no weights for {min(missing)}, which would be randomly initialized."
+        raise ModelError(config.path, problem, "Use the original model, or a copy with Transformers' weight names.")
     model.generation_config = repair_generation_config(model.generation_config)
     return model
 
@@ -375,7 +375,7 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
 def _make_load_error(path: str, error: Exception) -> ModelError:
     remedy = "Check model.path."
     if "/" not in path:
-        remedy = "Names on the hub have the form ORGANIZATION/NAME: check model.path."
+        remedy = "Names on the Hub have the form ORGANIZATION/NAME: check model.path."
     return ModelError(path, f"cannot be loaded: {first_line(error)}", remedy)
 
 

@@ -1,12 +1,12 @@
-"""Quantizes the base model for QLoRA: 4-bit NF4 with double quantization, by bitsandbytes.
+"""Quantizes the base model for QLoRA: 4-bit NF4 with double quantization, using bitsandbytes.
 
 Source: arXiv:2305.14314, section 3. Each weight is one of 16 values, multiplied by the largest magnitude in its block
 of 64 weights. These magnitudes are stored with 8 bits each, so a weight needs 4.127 bits. The linear modules of
 decoder blocks are quantized, and their experts (experts/quantized.py). Routers are not: they are small, and their
 errors would send tokens to other experts.
 
-Weights are quantized after the adapters were added, and one after the other when a strategy moves them to the device.
-So a device never has all weights of the files.
+Weights are quantized after the adapters are added, one at a time as the strategy moves them to the device.
+The device never holds the whole unquantized model.
 """
 
 import logging
@@ -58,7 +58,7 @@ def adopt_published_quantization(model: "PreTrainedModel", config: ModelConfig) 
         return
     quant_type = quantization.get("bnb_4bit_quant_type", "fp4")
     skipped = quantization.get("llm_int8_skip_modules") or []
-    # transformers 5 has moved the decoder of vision-language models.
+    # Transformers 5 has moved the decoder of vision-language models.
     skipped += [re.sub(r"^(language_model\.)?model\.layers", "model.language_model.layers", name) for name in skipped]
     for name, module in model.named_modules():
         if isinstance(module, nn.Linear):
@@ -91,7 +91,7 @@ def report_unquantized_weights(model: "PreTrainedModel") -> None:
     unquantized_fraction = 1 - num_quantized / sum(weight.numel() for weight in blocks.parameters())
     logger.log(
         logging.WARNING if unquantized_fraction > _MAX_UNQUANTIZED_FRACTION else logging.INFO,
-        "QLoRA quantizes %.1f %% of the decoder blocks. %s parameters of the model stay unquantized (%s GiB in 16 "
+        "QLoRA quantizes %.1f%% of the decoder blocks. %s model parameters stay unquantized (%s GiB in 16 "
         "bits). The largest: %s",
         100 * (1 - unquantized_fraction),
         f"{sizes.total():,}",
@@ -113,12 +113,12 @@ def find_quantizable_linears(blocks: nn.Module) -> dict[str, nn.Linear]:
 def replace_with_nf4_linears(
     model: "PreTrainedModel | PeftModel", device: torch.device, *, compute_dtype: torch.dtype, new_norms: bool = False
 ) -> None:
-    """Replaces the frozen linear modules of decoder blocks by those of bitsandbytes, with the same weights.
+    """Swaps the decoder blocks' frozen linear modules for bitsandbytes modules with the same weights.
 
     `quantize_weights` quantizes them later.
 
     compute_dtype: data type for matrix products.
-    new_norms: set the norms of DoRA to those of the quantized weights, which are computed on `device`. It must be False
+    new_norms: recompute DoRA's norms from the quantized weights, on `device`. It must be False
         if the norms were trained.
     """
     blocks = get_decoder_blocks(model)
@@ -161,7 +161,7 @@ def _autocast_input(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> t
 
 def quantize_weights(part: nn.Module, device: torch.device) -> None:
     """Moves the weights of `replace_with_nf4_linears` and `replace_with_nf4_experts` to `device` and quantizes them
-    there, one after the other."""
+    there, one at a time."""
     for module in part.modules():
         if isinstance(module, Nf4Matrices):
             module.quantize(device)
@@ -185,7 +185,7 @@ def _use_gathered_scales(module: "Linear4bit", inputs: tuple[torch.Tensor, ...])
 
 
 def count_original_elements(model: nn.Module) -> dict[nn.Parameter, int]:
-    """Returns for each parameter of an unsharded model the number of its elements before quantization: 0 for scales."""
+    """Returns each parameter's element count before quantization (0 for scales). The model must be unsharded."""
     sizes = {parameter: count_elements(parameter) for parameter in model.parameters()}
     for module in model.modules():
         if isinstance(module, Nf4Matrices) and module.scales is not None:

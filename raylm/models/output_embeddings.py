@@ -1,4 +1,4 @@
-"""Reads the output embeddings of single tokens from the files of a model, without loading the model."""
+"""Reads individual tokens' output embeddings from disk, without loading the model."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,7 +20,7 @@ def read_output_embeddings(
 ) -> Tensor | None:
     """Returns the weights of the output layer for some tokens, (tokens, hidden_size) fp32.
 
-    files: those with the weights of the model. Returns None if the layer is quantized or has an unknown name.
+    files: the model's weight files. Returns None if the layer is quantized or has an unknown name.
     """
     from safetensors import safe_open
 

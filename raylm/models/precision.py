@@ -1,4 +1,4 @@
-"""Data types of the weights in memory: fp32 for trainable ones, that of the model's files for most frozen ones."""
+"""Chooses in-memory dtypes: fp32 for trainable weights, and the stored dtype for most frozen ones."""
 
 from typing import TYPE_CHECKING
 
@@ -14,12 +14,13 @@ if TYPE_CHECKING:
 
 
 def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precision: str) -> set[nn.Parameter]:
-    """Returns the frozen weights that keep the data type of the model's files.
+    """Returns the frozen weights that can stay in their stored dtype.
 
-    Autocast converts matrices for each product, and `look_up_in_fp32` the rows of token embeddings, so the results are
-    the same. precision: that of a step; fp32 steps have no autocast. Norms, biases, score heads and other embeddings,
-    such as those of positions, need fp32. So do weights that PEFT adds updates to, because rounding the sum would lose
-    small updates.
+    Results are unchanged, because autocast casts matrices for each matmul and `look_up_in_fp32` casts token embeddings.
+    Norms, biases, score heads and other embeddings, such as position embeddings, need fp32. So do weights that PEFT
+    adds updates to, because rounding the sum would lose small updates.
+
+    precision: the training precision. fp32 has no autocast.
     """
     if precision == "fp32":
         return set()
@@ -59,7 +60,7 @@ class _Fp32Embedding(nn.Embedding):
 
 
 def _is_scaled(module: nn.Module) -> bool:
-    """Returns whether a module is one of transformers' embeddings that multiply their rows by a constant."""
+    """Returns whether a module is one of Transformers' embeddings that multiply their rows by a constant."""
     return isinstance(module, nn.Embedding) and type(module).__name__.endswith("ScaledWordEmbedding")
 
 

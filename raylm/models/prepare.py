@@ -1,6 +1,6 @@
 """Prepares a loaded model for training, without moving or sharding it.
 
-In this order: LoRA or trainable tokens (lora/apply.py), frozen parameters, dropout, gradient checkpointing and
+Applies, in order: LoRA or trainable tokens (lora/apply.py), frozen parameters, dropout, gradient checkpointing and
 torch.compile.
 """
 
@@ -84,13 +84,13 @@ def freeze(model: torch.nn.Module, patterns: Sequence[str]) -> None:
     total = sum(parameter.numel() for parameter in parameters.values())
     num_frozen = sum(parameters[name].numel() for name in frozen)
     logger.info(
-        "training.freeze keeps %s of %s parameters (%.2f %%)", f"{num_frozen:,}", f"{total:,}", 100 * num_frozen / total
+        "training.freeze froze %s of %s parameters (%.2f%%)", f"{num_frozen:,}", f"{total:,}", 100 * num_frozen / total
     )
 
 
 def disable_dropout(model: torch.nn.Module) -> None:
-    """Sets the dropout of the model and its adapters to 0, for objectives that compare its log-probabilities with those
-    of the reference model or of the engine, which have none."""
+    """Disables dropout in the model and its adapters, for objectives that compare log-probabilities against a reference
+    model or engine that runs without dropout."""
     for module, name in find_dropout_rates(model):
         setattr(module, name, 0.0)
 
@@ -106,7 +106,7 @@ def find_dropout_rates(model: torch.nn.Module) -> list[tuple[torch.nn.Module, st
 
 
 def compile_blocks(model: "PreTrainedModel | PeftModel") -> None:
-    """Compiles the forward pass of each decoder block, once for all numbers of tokens.
+    """Compiles each decoder block's forward pass once, for any number of tokens.
 
     Only the method `forward` is replaced, so names of parameters and hooks do not change. `segments` attention is not
     compiled, because its number of operations depends on the number of sequences (models/attention/packed.py).

@@ -1,8 +1,8 @@
-"""Runs models in the format of compressed-tensors, after transformers has loaded them.
+"""Runs compressed-tensors models loaded by Transformers.
 
-transformers decompresses all layers in the first call of the full model. That needs the memory of the original model,
+Transformers decompresses all layers in the first call of the full model. That needs the memory of the original model,
 and never happens if only the decoder is called, as for losses. Here, each layer decompresses its weight when it is
-called, and quantizes its input activations if the configuration says so. The arithmetic is that of compressed-tensors.
+called, and quantizes its input activations if the configuration says so. The arithmetic matches compressed-tensors.
 """
 
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def find_quantized_layers(model: nn.Module) -> dict[str, nn.Linear]:
 
 
 def decompress_on_call(model: "PreTrainedModel") -> None:
-    """Makes each quantized layer of a loaded model decompress its weight for the time of a call."""
+    """Makes each quantized layer of a loaded model decompress its weight for the duration of a call."""
     from compressed_tensors.compressors import decompress_module
 
     model.hf_quantizer.compressor.remove_decompression_hook(model)
@@ -42,7 +42,7 @@ def decompress_on_call(model: "PreTrainedModel") -> None:
 
 
 def decompress_layers(model: nn.Module, dtype: torch.dtype) -> None:
-    """Decompresses all quantized layers permanently, which makes calls faster. dtype: that of the products."""
+    """Decompresses all quantized layers permanently, which makes calls faster. dtype: the compute dtype."""
     for layer in filter(_is_compressed, find_quantized_layers(model).values()):
         from compressed_tensors.quantization import QuantizationStatus
 
@@ -67,8 +67,8 @@ def dequantize_weight(layer: nn.Linear) -> Tensor:
 
 @contextmanager
 def disable_input_quantization(model: nn.Module) -> Iterator[None]:
-    """Within the block, quantized layers do not quantize their inputs. That turns tiny differences into large ones, so
-    two correct implementations of attention would seem to differ."""
+    """Disables input quantization within the block. It amplifies tiny differences, which would make two correct
+    attention implementations appear to disagree."""
     layers = find_quantized_layers(model).values()
     for layer in layers:
         layer.quantization_enabled = False

@@ -1,6 +1,6 @@
-"""Scales rotary position embeddings (RoPE) for contexts that are longer than those of the model's training.
+"""Scales rotary position embeddings (RoPE) to extend a model's context beyond its training length.
 
-The scaling is written into the configuration of the model, which transformers and vLLM read, so exports include it. For
+The scaling is written into the configuration of the model, which Transformers and vLLM read, so exports include it. For
 `linear` and `dynamic`, both multiply `max_position_embeddings` by the factor. For other types, it must already be
 scaled.
 """
@@ -23,7 +23,7 @@ _LENGTHS = ("max_position_embeddings", "n_positions", "max_seq_len")
 
 
 def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> None:
-    """Sets the scaling in a transformers configuration and replaces an existing one. name: the model, for messages.
+    """Sets the scaling in a Transformers configuration and replaces an existing one. name: the model, for messages.
 
     Raises ModelError if the model has no rotary positions or different ones for each kind of layer, or if the factor
     makes the context shorter.
@@ -31,9 +31,9 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
     text_config = hf_config.get_text_config()
     previous = getattr(text_config, "rope_parameters", None)
     if not previous:
-        raise ModelError(name, "has no rotary positions to scale.", "Remove model.rope.")
+        raise ModelError(name, "has no rotary embeddings to scale.", "Remove model.rope.")
     if "rope_theta" not in previous:
-        raise ModelError(name, "has different rotary positions for each kind of layer.", "Remove model.rope.")
+        raise ModelError(name, "has different rotary embeddings for each layer type.", "Remove model.rope.")
     original = rope.original_max_position_embeddings or get_original_positions(text_config)
     kept = {key: previous[key] for key in _KEPT if key in previous}
     extended = round(original * rope.factor)
@@ -41,9 +41,9 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
     if extended < current:
         raise ModelError(
             "model.rope.factor",
-            f"{rope.factor:g} times the {original} positions before any scaling are {extended}, fewer than the "
+            f"{rope.factor:g} times the original {original} positions is {extended}, fewer than the "
             f"{current} of {name}.",
-            f"Set a factor of {current / original:g} or more, or remove model.rope to keep the scaling of the model.",
+            f"Set a factor of {current / original:g} or more, or remove model.rope to keep the model's scaling.",
         )
     text_config.max_position_embeddings = original if rope.type in _SCALED_BY_READERS else extended
     if rope.type == "ntk":
@@ -63,11 +63,11 @@ def scale_rope(hf_config: "PreTrainedConfig", rope: RopeConfig, name: str) -> No
 def build_rope_overrides(hf_config: "PreTrainedConfig") -> dict[str, Any]:
     """Returns vLLM's `hf_overrides` for the positions of a configuration that `scale_rope` has changed.
 
-    Raises ConfigError for `dynamic`, for which vLLM computes other frequencies than transformers.
+    Raises ConfigError for `dynamic`, where vLLM and Transformers compute different frequencies.
     """
     text_config = hf_config.get_text_config()
     if text_config.rope_parameters["rope_type"] == "dynamic":
-        problem = "cannot be used for generation: vLLM would use other frequencies than the training."
+        problem = "cannot be used for generation: vLLM's frequencies would differ from the ones used in training."
         raise ConfigError("model.rope.type=dynamic", problem, "Set model.rope.type=yarn.")
     overrides = {
         "rope_parameters": text_config.rope_parameters,
@@ -85,7 +85,7 @@ def depends_on_batch(hf_config: "PreTrainedConfig", max_seq_len: int) -> bool:
 
 def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int | None:
     """Returns the maximum context length in tokens, including the scaling, or None if there is no limit. hf_config:
-    a transformers configuration, or the content of config.json."""
+    a Transformers configuration, or the content of config.json."""
     config = hf_config if isinstance(hf_config, Mapping) else vars(hf_config.get_text_config())
     config = config.get("text_config") or config
     limit = next((config[key] for key in _LENGTHS if config.get(key)), None)
@@ -98,7 +98,7 @@ def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int 
 def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, Any], *, max_tokens: int = 0) -> None:
     """Raises ConfigError if requests are too long for a model, or if `max_tokens` leaves no space for a prompt.
 
-    model: folder or hub id.
+    model: folder or Hub id.
     max_model_len: limit of prompt and completion together, by default the model's.
     engine: vLLM's arguments as set by the user.
     """
@@ -107,9 +107,7 @@ def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, An
         raise ConfigError("max_model_len", f"{max_model_len} is above the model's limit of {limit} tokens.")
     longest = max_model_len or limit
     if longest and max_tokens >= longest:
-        problem = (
-            f"{max_tokens} leaves no space for a prompt: prompt and completion together can have {longest} tokens."
-        )
+        problem = f"{max_tokens} leaves no room for a prompt: prompt plus completion is limited to {longest} tokens."
         raise ConfigError("max_tokens", problem, "Lower it, or use a model with a longer context.")
 
 

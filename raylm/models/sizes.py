@@ -1,4 +1,4 @@
-"""Reads sizes from the configuration of a model, for which families have different settings. Imports no torch."""
+"""Reads sizes from a model config, where each family names them differently. Doesn't import torch."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
 _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
-"""Names for the number of experts per token in configurations of transformers."""
+"""Names for the number of experts per token in configurations of Transformers."""
 
 
 def list_layer_configs(hf_config: "PreTrainedConfig") -> list["PreTrainedConfig"]:
@@ -21,7 +21,7 @@ def list_layer_configs(hf_config: "PreTrainedConfig") -> list["PreTrainedConfig"
 
 
 def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
-    """Returns the different sizes of attention heads in ascending order. Empty for a model without attention."""
+    """Returns the distinct attention head sizes in ascending order. Empty for a model without attention."""
     sizes = set()
     for layer in list_layer_configs(hf_config):
         if getattr(layer, "head_dim", None):
@@ -32,7 +32,7 @@ def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
 
 
 def get_experts_per_token(hf_config: "PreTrainedConfig") -> int | None:
-    """Returns the number of experts that process a token, or None if the configuration of the model has none."""
+    """Returns the number of experts that process a token, or None if the model's configuration has none."""
     text_config = hf_config.get_text_config()
     count = next(filter(None, (getattr(text_config, key, None) for key in _EXPERTS_PER_TOKEN)), None)
     return max(count) if isinstance(count, list) else count  # Hunyuan has one for each layer

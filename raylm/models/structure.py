@@ -1,6 +1,6 @@
-"""Finds the parts of a transformers model: the model inside PEFT's wrapper, its decoder blocks, embedding and head.
+"""Finds the parts of a Transformers model: the model inside PEFT's wrapper, its decoder blocks, embedding and head.
 
-Model families give these parts different names, so they are found by structure or by the accessors of transformers.
+Model families give these parts different names, so they are found by structure or by the accessors of Transformers.
 """
 
 from typing import TYPE_CHECKING, NamedTuple
@@ -29,12 +29,12 @@ class OutputLayer(NamedTuple):
 
 
 def unwrap_model(model: "PreTrainedModel | PeftModel") -> "PreTrainedModel":
-    """Returns the transformers model inside a PEFT model, or the model itself."""
+    """Returns the Transformers model inside a PEFT model, or the model itself."""
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
 def get_decoder_blocks(model: "PreTrainedModel | PeftModel") -> nn.ModuleList:
-    """Returns the decoder blocks of a transformers or PEFT model.
+    """Returns the decoder blocks of a Transformers or PEFT model.
 
     They are the largest list of modules of one class with as many entries as the configuration has layers. Raises
     ModelError if there is no such list.
@@ -48,7 +48,7 @@ def get_decoder_blocks(model: "PreTrainedModel | PeftModel") -> nn.ModuleList:
     ]
     if not candidates:
         raise ModelError(
-            model.name_or_path, f"no list of {num_layers} decoder blocks was found in it.", "Use training.strategy=ddp."
+            model.name_or_path, f"has no list of {num_layers} decoder blocks.", "Use training.strategy=ddp."
         )
     return max(candidates, key=lambda blocks: sum(parameter.numel() for parameter in blocks.parameters()))
 
@@ -69,7 +69,7 @@ def get_head(model: "PreTrainedModel") -> nn.Module:
 
 
 def get_output_layer(model: "PreTrainedModel") -> OutputLayer:
-    """Returns the weights of the output layer of a language model, including those of PEFT's trainable tokens."""
+    """Returns a language model's output layer weights, including PEFT's trainable tokens."""
     head = model.get_output_embeddings()
     cap = getattr(model.config.get_text_config(), "final_logit_softcapping", None)
     token_adapter = getattr(head, "token_adapter", head)

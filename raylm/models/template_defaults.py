@@ -54,7 +54,7 @@ def find_default_system(template: str) -> str | None:
 
 
 def read_default_system(path: str) -> str | None:
-    """Returns the system prompt exported with a model, adapter, run or sweep. None for a hub model."""
+    """Returns the system prompt exported with a model, adapter, run or sweep. None for a Hub model."""
     try:
         file = parse_path(find_exported_model(path)) / "chat_template.jinja"
         return find_default_system(file.read_bytes().decode())

@@ -82,9 +82,9 @@ def select_image_attention(model: "PreTrainedModel", *, has_images: bool) -> Non
 
 
 def make_zero_gradient_term(vision: Iterable[nn.Module]) -> Tensor | int:
-    """Returns 0, which gives every trainable parameter of the vision parts a gradient, so that all ranks reduce the
-    same ones. A batch without images uses none of them, and LLaVA never uses its tower's last layers. With ZeRO-3, the
-    parameters are empty here and must get none."""
+    """Returns a zero that gives every trainable vision parameter a gradient, so all ranks reduce the same set. A batch
+    without images uses none of them, and LLaVA never uses its tower's last layers. Under ZeRO-3, the parameters are
+    empty here and must not get a gradient."""
     parameters = (parameter for part in vision for parameter in part.parameters() if parameter.numel())
     return sum(0 * parameter.sum() for parameter in parameters if parameter.requires_grad)
 
@@ -105,7 +105,7 @@ def build_audio_pattern(model: "PreTrainedModel") -> str | None:
 
 
 def copy_processor(folder: str, revision: str | None, target: Path) -> None:
-    """Copies the settings of the image processor from a model to an export. folder: hub id or folder. Training does not
+    """Copies the settings of the image processor from a model to an export. folder: Hub id or folder. Training does not
     change them."""
     from transformers.utils import cached_file
 

@@ -1,10 +1,10 @@
 """Adds new tokens to the embedding and the output layer of a model.
 
-The embedding of a new token is the mean of those of the old tokens for the same text, so it has a similar meaning
+A new token starts at the mean embedding of the old tokens for the same text, so it has a similar meaning
 before any training. The layers are not padded, because vLLM could sample the padding: it uses all `vocab_size` logits
 and ignores `suppress_tokens`. (If it pads the layer itself, it masks the padding.)
 
-The configuration of the model lists the new tokens under NEW_TOKENS_KEY, as `[first id, count]`. transformers and vLLM
+The configuration of the model lists the new tokens under NEW_TOKENS_KEY, as `[first id, count]`. Transformers and vLLM
 ignore this key. It is also in exports, so a later run can find the tokens.
 """
 
@@ -52,7 +52,7 @@ def extend_embeddings(model: "PreTrainedModel", parts: Mapping[int, Sequence[int
     head = model.get_output_embeddings()
     old_size = embedding.weight.shape[0]
     if head is None or head.weight.shape[0] != old_size:
-        raise ModelError(model.name_or_path, "has no output layer of the size of its embedding: it cannot be extended.")
+        raise ModelError(model.name_or_path, "cannot be extended: no output layer matches its embedding's size.")
     assert set(range(old_size, vocab_size)) <= parts.keys(), "an embedding without a token"
     if vocab_size > old_size:
         model.resize_token_embeddings(vocab_size, mean_resizing=False)

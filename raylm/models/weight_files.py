@@ -1,7 +1,7 @@
 """Reads the names, shapes and data types of the tensors in a model's safetensors files.
 
 Published models often store a few sensitive tensors in fp32 and all others in bf16: the biases of routers, `A_log` of
-linear attention, norms. transformers rounds most of them when it loads the model in bf16, which changes, for example,
+linear attention, norms. Transformers rounds most of them when it loads the model in bf16, which changes, for example,
 the experts of many tokens. So they are read again after loading, and exports keep them in fp32.
 """
 
@@ -68,11 +68,11 @@ class StoredTensor:
 class FileLayout:
     """How the files of a loaded model store its weights. A name belongs to the model, and a key to the files.
 
-    has_same_class: whether config.json names the class of the model. False for a new reward model, whose readers expect
+    has_same_class: whether config.json names the model's class. False for a new reward model, whose readers expect
         other keys. `keys` and `tied_names` are empty then.
     keys: see `map_weights_to_keys`.
     tied_names: name of a tied weight that the files store again -> its first name.
-    unused_keys: of the tensors that transformers ignores, such as layers for multi-token prediction.
+    unused_keys: keys of tensors that Transformers ignores, such as layers for multi-token prediction.
     vocab_size: when the model was loaded.
     """
 
@@ -86,7 +86,7 @@ class FileLayout:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """A key in the files that a weight is made of. pattern: of transformers' converter, which fuses or splits tensors;
+    """A key in the files that a weight is made of. pattern: of Transformers' converter, which fuses or splits tensors;
     None if the tensor is only renamed."""
 
     key: str
@@ -94,7 +94,7 @@ class _Source:
 
 
 def list_weight_files(folder: Path) -> list[Path]:
-    """Returns the files of a model folder that transformers reads. Others can have the same weights in another form."""
+    """Returns the files of a model folder that Transformers reads. Others can have the same weights in another form."""
     if (folder / "model.safetensors").is_file():
         return [folder / "model.safetensors"]
     names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
@@ -102,7 +102,7 @@ def list_weight_files(folder: Path) -> list[Path]:
 
 
 def is_converted(config: ModelConfig) -> bool:
-    """Returns whether a model is published in FP8, MXFP4 or bitsandbytes 4-bit, so that transformers reads its bf16
+    """Returns whether a model is published in FP8, MXFP4 or bitsandbytes 4-bit, so that Transformers reads its bf16
     form. Reads only its configuration."""
     return needs_conversion(read_original_config(config))
 
@@ -114,7 +114,7 @@ def check_conversion(config: ModelConfig) -> None:
 
 
 def resolve_weights_folder(config: ModelConfig) -> str:
-    """Returns the folder or hub id from which the weights of a model are loaded for training and for changing them.
+    """Returns the folder or Hub id to load weights from when training or modifying a model.
 
     It's the result of `resolve_local_model`, unless the model `is_converted`. Then it's downloaded and converted once
     (dequantize.py), so checks must not call this. Raises ModelError.
@@ -135,7 +135,7 @@ def resolve_weights_folder(config: ModelConfig) -> str:
 
 
 def resolve_engine_folder(path: str, revision: str | None = None) -> str:
-    """Returns the folder or hub id from which vLLM loads a model for inference. Raises ModelError.
+    """Returns the folder or Hub id from which vLLM loads a model for inference. Raises ModelError.
 
     vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
     """
@@ -146,7 +146,7 @@ def resolve_engine_folder(path: str, revision: str | None = None) -> str:
 
 
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
-    """Returns the files from which transformers reads the weights: see `find_original_files`. If the model
+    """Returns the files from which Transformers reads the weights: see `find_original_files`. If the model
     `is_converted`, they are the converted ones, and the originals are converted if this machine has them."""
     if not is_converted(config):
         return find_original_files(config, download=download)
@@ -156,9 +156,9 @@ def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
 
 
 def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
-    """Returns the files with the weights of a folder or hub model, or no files unless this machine has all of them.
+    """Returns a local or Hub model's weight files, or none if any are missing from this machine.
 
-    download: download those of a hub model. If that fails, transformers reports the reason when it loads the model.
+    download: download a Hub model's files. If that fails, Transformers reports the reason when it loads the model.
     """
     from transformers.utils.hub import cached_file, cached_files
 
@@ -188,9 +188,9 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
 
 
 def download_model(name: str, revision: str | None = None) -> Path:
-    """Returns the snapshot of a hub model. Skips further copies of the weights, such as `original/` of gpt-oss.
+    """Returns the snapshot of a Hub model. Skips further copies of the weights, such as `original/` of gpt-oss.
 
-    If the hub cannot be reached, a snapshot with the weights and the tokenizer is enough. Raises ModelError.
+    If the Hub cannot be reached, a snapshot with the weights and the tokenizer is enough. Raises ModelError.
     """
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import LocalEntryNotFoundError
@@ -201,11 +201,11 @@ def download_model(name: str, revision: str | None = None) -> Path:
         patterns = [str(file.relative_to(folder)) for file in list_weight_files(folder)] or ["model.safetensors"]
         return Path(snapshot_download(name, revision=folder.name, allow_patterns=patterns))
     except OSError as error:
-        if isinstance(error, LocalEntryNotFoundError):  # the patterns also match files that transformers does not fetch
+        if isinstance(error, LocalEntryNotFoundError):  # the patterns also match files that Transformers does not fetch
             files = find_original_files(ModelConfig(path=name, revision=revision), download=False)
             if files and files[0].with_name("tokenizer_config.json").is_file():
                 return files[0].parent
-        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or hub id.") from None
+        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or Hub id.") from None
 
 
 def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
@@ -222,7 +222,7 @@ def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
 
 
 def find_main_dtype(tensors: Mapping[str, StoredTensor]) -> torch.dtype | None:
-    """Returns the data type of most bytes, without those of quantized weights. None if there are no others."""
+    """Returns the dominant dtype by bytes, ignoring quantized weights. None if there are no others."""
     num_bytes: Counter[torch.dtype] = Counter()
     for tensor in tensors.values():
         if tensor.dtype is not None:
@@ -231,9 +231,9 @@ def find_main_dtype(tensors: Mapping[str, StoredTensor]) -> torch.dtype | None:
 
 
 def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, str]:
-    """Returns for the weights of a loaded model their names in its files, which transformers can have renamed.
+    """Maps a loaded model's weight names, which Transformers may have changed, to their keys on disk.
 
-    keys: all names in the files. Omits weights that the files lack, and those that transformers has split or fused.
+    keys: all names in the files. Omits weights that the files lack, and those that Transformers has split or fused.
     """
     sources = _map_weights_to_sources(model, keys)
     return {name: parts[0].key for name, parts in sources.items() if parts[0].pattern is None}
@@ -242,7 +242,7 @@ def map_weights_to_keys(model: "PreTrainedModel", keys: Iterable[str]) -> dict[s
 def record_file_layout(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
     """Records the result of `get_file_layout` in a model, before adapters change the names of its weights.
 
-    model: as transformers has loaded it from `tensors`.
+    model: as Transformers has loaded it from `tensors`.
     """
     if getattr(model.config, "quantization_config", None):  # it is never written
         return
@@ -272,9 +272,9 @@ def get_file_layout(model: "PreTrainedModel") -> FileLayout:
 
 
 def restore_fp32_weights(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> None:
-    """Gives the weights of `get_fp32_names` the values of the files, in fp32, and records their names in the model.
+    """Reloads the `get_fp32_names` weights from disk in fp32, and records their names in the model.
 
-    model: as transformers has loaded it from `tensors`.
+    model: as Transformers has loaded it from `tensors`.
     """
     exact_keys = _select_exact_keys(model, tensors)
     if not exact_keys:
@@ -297,7 +297,7 @@ def restore_fp32_weights(model: "PreTrainedModel", tensors: Mapping[str, StoredT
 def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
     """Returns the names of the weights and buffers of a loaded model that must never be rounded to 16 bits.
 
-    Their files store them in another type than the 16-bit type of most weights, or they are fp32 and transformers keeps
+    Their files store them in a type other than the 16-bit type of most weights, or they are fp32 and Transformers keeps
     them so in each model of the family.
     """
     return getattr(model, _FP32_NAMES, frozenset())
@@ -309,7 +309,7 @@ def read_original_config(config: ModelConfig) -> dict[str, Any]:
 
 
 def _find_converted_commit(config: ModelConfig) -> Path | None:
-    """Returns the bf16 form of a hub model if it exists, also after its original weights were deleted."""
+    """Returns the bf16 form of a Hub model if it exists, even after its original weights were deleted."""
     location = resolve_model_folder(config.path, config.revision, needs_weights=False)
     return find_converted_snapshot(Path(fetch_model_files(["config.json"], location, config.revision)))
 
@@ -324,7 +324,7 @@ def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTen
 
 
 def _map_weights_to_sources(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, list[_Source]]:
-    """Returns the sources of each weight, in the order in which transformers joins them. Those of a tensor that is
+    """Returns the sources of each weight, in the order in which Transformers joins them. Those of a tensor that is
     split are listed under its first part."""
     from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 
@@ -345,7 +345,7 @@ def _map_weights_to_sources(model: "PreTrainedModel", keys: Iterable[str]) -> di
 def _read_in_fp32(
     model: "PreTrainedModel", name: str, sources: Sequence[_Source], tensors: Mapping[str, StoredTensor]
 ) -> dict[str, Tensor]:
-    """Returns a weight by its name, and the other parts if transformers splits its source."""
+    """Returns a weight by its name, and the other parts if Transformers splits its source."""
     first = sources[0]
     if first.pattern is None:
         return {name: tensors[first.key].read().float()}

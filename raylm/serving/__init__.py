@@ -1,8 +1,8 @@
-"""Servers: vLLM's engine and OpenAI routes in each replica, behind HAProxy or Serve's Python proxy.
+"""OpenAI-compatible serving: each replica runs vLLM's engine and routes, behind HAProxy or Serve's Python proxy.
 
 `build_app` and `ServeArgs` are for `serve run`, `serve deploy` and Serve YAML. `raylm serve` and `raylm deploy` are in
 server.py and deploy.py. Each makes a plan (plan.py) and a Serve application from it (application.py).
-middleware/__init__.py describes the way of a request.
+middleware/__init__.py traces a request's path.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def build_app(args: ServeArgs | Mapping[str, Any]) -> "Application":
-    """Returns the application for Serve, from the arguments of a Serve YAML file or `serve run`. Raises RaylmError.
+    """Builds the Serve application from the arguments in a Serve YAML file or `serve run`. Raises RaylmError.
 
     With only ServeArgs as the annotation, Serve would validate the arguments itself, without raylm's error messages.
     """

@@ -1,4 +1,4 @@
-"""The Serve application of a plan: deployments, their resources and the environment of their replicas."""
+"""Turns a plan into a Serve application: deployments, resources and replica environments."""
 
 import inspect
 from collections.abc import Mapping, Sequence
@@ -49,7 +49,7 @@ def build_application(
     Each deployment gets the plan, so that `raylm deploy` can ask what runs (running_plan.py).
 
     removed: models of the running application that the plan no longer has. They keep running, but get no new requests.
-    options: those of running deployments that must not restart. They replace the plan's.
+    options: overrides the plan's options for running deployments that must not restart.
     """
     from ray import serve
 
@@ -161,8 +161,8 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
 
 
 def make_runtime_env(variables: Mapping[str, str]) -> dict[str, Any]:
-    """Returns the `runtime_env` of this job with more variables, and without the API key, of which replicas get only
-    the digest. Serve would give a replica the packages and variables of the job that has started Serve."""
+    """Returns this job's `runtime_env` with extra variables and without the API key (replicas only get its digest). By
+    default, replicas would inherit the packages and variables of whichever job started Serve."""
     import ray
 
     runtime_env = dict(ray.get_runtime_context().runtime_env) if ray.is_initialized() else {}

@@ -1,4 +1,4 @@
-"""Checks of models, cluster, TLS files and ports before a server starts."""
+"""Checks the models, cluster, TLS files and ports before server startup."""
 
 import logging
 import os
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 def check_servable_model(args: ModelArgs, folder: str) -> None:
     """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit.
 
-    folder: the model's folder or hub id.
+    folder: the model's folder or Hub id.
     """
     if is_adapter(folder):
         raise ModelError(args.model, "contains a LoRA adapter, not a full model.", "Serve the base model or an export.")
@@ -32,15 +32,15 @@ def check_servable_model(args: ModelArgs, folder: str) -> None:
 
 
 _PURPOSES = {
-    "pack-quantized": "4-bit weights are for few requests at a time.",
-    "float-quantized": "FP8 weights are for many requests at a time, on GPUs since Ada and Hopper.",
-    "int-quantized": "8-bit weights are for many requests at a time, on GPUs from Turing to Hopper.",
+    "pack-quantized": "4-bit weights work best at low concurrency.",
+    "float-quantized": "FP8 weights work best at high concurrency, on Ada, Hopper or newer GPUs.",
+    "int-quantized": "8-bit weights work best at high concurrency, on GPUs from Turing to Hopper.",
 }
 """What each format of quantized weights is good for."""
 
 
 def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
-    """Logs what the format of a quantized model is good for. Raises ModelError if this CPU cannot run it."""
+    """Logs which workloads suit the model's quantization format. Raises ModelError if this CPU can't run it."""
     quantization_format = (read_config_json(folder).get("quantization_config") or {}).get("format")
     if quantization_format in _PURPOSES:
         logger.info("%s: %s", model, _PURPOSES[quantization_format])
@@ -49,10 +49,10 @@ def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
 
 
 def warn_about_model(args: ModelArgs, folder: str) -> None:
-    """Warns if the server will refuse chat requests, has another chat template than the training, or will run Python
-    files of the model.
+    """Warns if the server will reject chat requests, use a different chat template from the one used in training, or
+    run the model's own Python code.
 
-    folder: the model's folder or hub id.
+    folder: the model's folder or Hub id.
     """
     if lacks_chat_template(folder, args.engine):
         logger.warning(
@@ -61,7 +61,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
             args.model,
         )
     if not args.verify:
-        logger.info("%s: verify=false, so replicas do not check the weights of the model and its adapters", args.model)
+        logger.info("%s: verify=false, so replicas do not check the model or adapter weights", args.model)
     if warning := describe_template_mismatch(args, find_probe(folder, args.engine.get("revision")), args.model):
         logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
@@ -72,7 +72,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
 
 
 def check_placement_group(args: ModelArgs, num_gpus: float) -> None:
-    """Raises ConfigError for a `placement_group_strategy` of replicas that have no placement group."""
+    """Raises ConfigError if `placement_group_strategy` is set but the replicas have no placement group."""
     if args.placement_group_strategy and not (num_gpus and spans_nodes(args.engine)):
         problem = "applies only to replicas on GPUs with engine.distributed_executor_backend=ray."
         raise ConfigError("placement_group_strategy", problem, "Remove it.")
@@ -82,7 +82,7 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Nod
     """Raises ClusterError if the matching nodes are too small for the initial replicas, even if nothing else runs on
     them. On a cluster that can grow, logs a warning instead.
 
-    models: each with the number of GPUs of one replica.
+    models: each with its number of GPUs per replica.
     """
     demands = []
     for args, num_gpus in models:
@@ -95,7 +95,7 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Nod
             demands.append(Demand("rank", count * ranks, {"GPU": 1}, placement, "num_replicas", remedy, ranks))
             del resources["GPU"]
         elif num_gpus > 1:
-            remedy += " engine.distributed_executor_backend=ray spreads the ranks of an engine over nodes."
+            remedy += " engine.distributed_executor_backend=ray spreads an engine's ranks across nodes."
         demands.append(Demand("replica", count, resources, args.placement, "num_replicas", remedy))
     raise_or_wait(find_shortage(demands, nodes), nodes)
 
@@ -110,7 +110,7 @@ def check_tls(cert_file: str, key_file: str) -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file, password="")
     except (ssl.SSLError, ValueError) as error:
         reason = getattr(error, "reason", None) or str(error)
-        problem = f"are not a certificate and its key without a passphrase: {reason.lower().replace('_', ' ')}."
+        problem = f"must be a certificate and its key, with no passphrase: {reason.lower().replace('_', ' ')}."
         raise ServingError(f"tls_cert_file {cert_file} and tls_key_file {key_file}", problem) from None
 
 

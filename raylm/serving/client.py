@@ -11,9 +11,9 @@ if TYPE_CHECKING:
 
 
 def connect_to_server(url: str, api_key: str | None, model_name: str | None) -> tuple["openai.OpenAI", str]:
-    """Returns a client, and the server's name for a model or adapter, by default the first that it lists.
+    """Returns a client and the served name of a model or adapter (by default, the first one listed).
 
-    Raises ServingError if the server does not respond, refuses the key, or does not serve the model.
+    Raises ServingError if the server doesn't respond, rejects the key, or doesn't serve the model.
     """
     import httpx
     import openai
@@ -30,12 +30,12 @@ def connect_to_server(url: str, api_key: str | None, model_name: str | None) -> 
     except openai.AuthenticationError:
         raise ServingError(where, "requires an API key.", "Set it with --api-key-file.") from None
     except openai.APIConnectionError:
-        raise ServingError(where, "does not respond.", "Start it with: raylm serve MODEL") from None
+        raise ServingError(where, "is not responding.", "Start it with: raylm serve MODEL") from None
     except openai.NotFoundError:
-        remedy = "Check the route prefix in the URL. raylm deploy --status lists the URLs of a cluster."
-        raise ServingError(where, "has no route /v1/models.", remedy) from None
+        remedy = "Check the route prefix in the URL. raylm deploy --status lists the cluster's URLs."
+        raise ServingError(where, "has no /v1/models route.", remedy) from None
     except openai.APIError as error:
-        raise ServingError(where, f"does not list its models: {error.message}", "Try again in a moment.") from None
+        raise ServingError(where, f"could not list its models: {error.message}", "Try again in a moment.") from None
     exact_matches = [name for name in served_names if model_name in (None, name)]
     matches = exact_matches or [name for name in served_names if name.endswith(f":{model_name}")]
     if not matches:

@@ -1,4 +1,4 @@
-"""`raylm deploy`: applications that keep running on the cluster and are upgraded without losing a request.
+"""`raylm deploy`: long-running applications on a cluster, with zero-downtime upgrades.
 
 Serve starts the new replicas next to the old ones and stops the old ones when the new ones are ready
 (`max_surge_percent`). A new gateway waits until every engine is ready, and removed models keep running until it has
@@ -61,15 +61,15 @@ class Deployment(ReadableResult):
     status: str
     """Serve's status of the application: RUNNING, DEPLOYING, UNHEALTHY, …"""
     replicas: dict[str, int]
-    """Number of running replicas of each deployment."""
+    """Number of running replicas per deployment."""
 
 
 def deploy_app(config: ServeConfig) -> Deployment:
-    """Deploys the application on the cluster and leaves it running. Starts Serve if it does not run.
+    """Deploys the application to the cluster and leaves it running, starting Serve if needed.
 
-    Returns when the new version responds and the old one gets no more requests. Uses the connected Ray, else
-    `cluster_address`, RAY_ADDRESS, or the cluster that `ray start` has started or joined on this machine. Raises
-    RaylmError; an application that ran before then keeps running unchanged. Other applications are not changed.
+    Returns once the new version has taken over all requests. Uses the current Ray connection, falling back to
+    `cluster_address`, RAY_ADDRESS, or the cluster this machine started or joined with `ray start`. On failure, raises
+    RaylmError and leaves the previous version running. Other applications are unaffected.
     """
     app_name = config.app_name
     with (
@@ -105,13 +105,13 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
     check_other_applications(plan)
     if running and not make_surge_options():
         logger.warning(
-            "This Ray stops old replicas before it starts new ones. To avoid downtime, use Ray 2.60 or later."
+            "This Ray version stops old replicas before it starts new ones. To avoid downtime, use Ray 2.60 or later."
         )
     return plan
 
 
 def list_deployments(cluster_address: str | None = None, app_name: str | None = None) -> list[Deployment]:
-    """Returns all applications that raylm has made, or only the one with this name.
+    """Returns all raylm applications, or just the named one.
 
     Raises ServingError if there is none.
     """
@@ -121,12 +121,12 @@ def list_deployments(cluster_address: str | None = None, app_name: str | None = 
 
 
 def delete_deployment(cluster_address: str | None = None, app_name: str | None = None) -> Deployment:
-    """Deletes an application and returns it as it was.
+    """Deletes an application and returns its last state.
 
-    Shuts Serve down if no other application runs on it. Raises ServingError if the application does not exist or raylm
-    has not made it.
+    Shuts Serve down if this was its last application. Raises ServingError if the application doesn't exist or wasn't
+    created by raylm.
 
-    app_name: required if several applications of raylm run.
+    app_name: required if several raylm applications are running.
     """
     from ray import serve
 
@@ -143,7 +143,7 @@ def delete_deployment(cluster_address: str | None = None, app_name: str | None =
 def _choose_default_name() -> str:
     """Returns the application for a command without `app_name`. Raises ServingError if it could mean another one."""
     if set(list_raylm_applications()) - {DEFAULT_APP_NAME}:
-        raise ServingError("app_name", f"is missing. {_describe_applications()}", "Add app_name=NAME for yours.")
+        raise ServingError("app_name", f"is missing. {_describe_applications()}", "Add app_name=NAME to select yours.")
     return DEFAULT_APP_NAME
 
 
@@ -168,7 +168,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
         options = read_running_options(previous)
         logger.info("upgrading the %s", describe_application(previous.config.app_name))
     if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
-        logger.info("no model restarts, because their settings and files are the same")
+        logger.info("no model needs a restart: their settings and files are unchanged")
     options_of_removed = {
         name: values for name, values in options.items() if name not in (*deployments, GATEWAY_DEPLOYMENT)
     }
@@ -197,7 +197,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
         submit_application(build_application(previous, options=options), previous.config)
         wait_for_application(previous, proxy.make_url(previous.config.route_prefix))
         if isinstance(error, ServingError):
-            raise ServingError(error.where, error.problem, "The previous version keeps serving.") from None
+            raise ServingError(error.where, error.problem, "The previous version is still serving.") from None
         raise
     log_context_lengths(plan)
     begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
@@ -221,9 +221,9 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
         return
     remedy = OWN_APPLICATION_REMEDY
     if plan.has_gateway:
-        difference = "the application runs without a gateway, and the new version with one."
+        difference = "the application runs without a gateway, but the new version has one."
     else:
-        difference = "the application runs with a gateway, and the new version without one."
+        difference = "the application runs with a gateway, but the new version has none."
         remedy = f"Set gateway=always. {remedy}"
     raise ServingError("gateway", f"{difference} Serve cannot change that in place.", remedy)
 
@@ -241,7 +241,7 @@ def _describe_running(app_name: str) -> Deployment:
         running = read_running_plans(app_name)[0]
     except ServingError as error:
         if not is_raylm_application(app_name):
-            raise ServingError(error.where, error.problem, "raylm shows and changes only its own.") from None
+            raise ServingError(error.where, error.problem, "raylm only manages its own applications.") from None
         logger.warning("%s", error.problem)  # it must stay possible to list and delete the application
     return Deployment(
         app_name=app_name,

@@ -1,4 +1,4 @@
-"""Converts our configuration to command-line arguments of vLLM's server, so that vLLM's own parser checks them."""
+"""Converts our configuration to `vllm serve` arguments, so that vLLM's own parser validates them."""
 
 import json
 from collections.abc import Mapping
@@ -34,14 +34,14 @@ vLLM's error message shows the list."""
 
 
 def is_pooling(args: ModelArgs) -> bool:
-    """Returns whether the engine computes embeddings or scores instead of text, by its settings or the model."""
+    """Returns whether the settings or the model call for embeddings or scores instead of text."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
     return is_embedding_model(args.model) or has_score_head(read_config_json(args.model).get("architectures"))
 
 
 def get_served_name(args: ModelArgs) -> str:
-    """Returns the name that clients send as `model`: `name`, or that of the folder, file or run."""
+    """Returns the name that clients send as `model`: `name` if set, otherwise the folder, file or run name."""
     return args.name or derive_model_name(args.model)
 
 
@@ -50,7 +50,7 @@ def build_vllm_argv(
 ) -> list[str]:
     """Returns the command-line arguments of `vllm serve`. Values in `engine` override our defaults.
 
-    Raises ModelError if the draft of `speculation` does not fit the model, and ConfigError if `engine` sets an argument
+    Raises ModelError if the draft model is incompatible with the target, and ConfigError if `engine` sets an argument
     that speculation needs.
 
     folder: the model's path as returned by `resolve_model_folder`.

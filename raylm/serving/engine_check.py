@@ -1,8 +1,7 @@
-"""Checks in a replica that its engine has the weights of the exported model, and of each adapter
-(models/export/probe.py).
+"""Checks that a replica's engine loaded the exported model and adapter weights (see models/export/probe.py).
 
-Only other weights are an error. If the operator has asked for another computation, such as `engine.quantization`, a
-difference is a warning. `raylm verify` (verify.py) is stricter: it compares with the trainer.
+Only mismatched weights are an error. If a setting such as `engine.quantization` changes the computation, a difference
+is just a warning. `raylm verify` (verify.py) is stricter: it compares against the trainer.
 """
 
 import asyncio
@@ -35,31 +34,31 @@ _CHANGING_OPTIONS = ("quantization", "kv_cache_dtype", "hf_overrides", "logprobs
 
 
 class EngineCheck:
-    """Compares an engine with verify.json files. Each method logs its result, or why it has skipped the check."""
+    """Compares an engine against verify.json files. Each method logs its result, or why it skipped the check."""
 
     def __init__(self, engine: "AsyncLLM", args: ModelArgs) -> None:
         self._engine = engine
         self._args = args
         self._base_log_probs: dict[str, list[float]] = {}
-        """Cache of the base model's log-probabilities by the prompts, which all adapters of a model have in common."""
+        """The base model's log-probabilities, cached by prompt. All of a model's adapters use the same prompts."""
 
     async def check_model(self, probe: Probe | None) -> None:
-        """Raises ModelError if the engine has other weights than the model of the probe."""
+        """Raises ModelError if the engine's weights don't match the probe."""
         if probe := await self._prepare_probe(probe, self._args.model):
-            remedy = f"If files of the folder were replaced or changed, restore them or delete its {PROBE_FILE}."
+            remedy = f"If files in the folder were replaced or changed, restore them or delete its {PROBE_FILE}."
             comparison = await self._compare(probe, probe.written)
-            self._report(self._args.model, probe, comparison, "the engine has other weights", remedy)
+            self._report(self._args.model, probe, comparison, "the engine has different weights", remedy)
 
     async def check_base(self, name: str, probe: Probe | None) -> None:
         """Raises ModelError if an adapter was trained on another model. Does not load the adapter."""
         if probe := await self._prepare_probe(probe, f"adapter {name}"):
             remedy = "Serve the model that it was trained on, or remove the adapter."
             comparison = await self._compare(probe, probe.base)
-            problem = f"was trained on another model than {self._args.model}"
+            problem = f"was trained on a model other than {self._args.model}"
             self._report(f"adapter {name}", probe, comparison, problem, remedy, is_adapter=True)
 
     async def check_adapter(self, name: str, lora_request: "LoRARequest") -> None:
-        """Raises ModelError if a loaded adapter gives other log-probabilities than its files."""
+        """Raises ModelError if a loaded adapter's log-probabilities don't match its files."""
         probe = read_probe(Path(lora_request.lora_path))
         if warning := await asyncio.to_thread(describe_template_mismatch, self._args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
@@ -68,9 +67,11 @@ class EngineCheck:
             comparison = await self._compare(probe, probe.written, lora_request)
             is_near = comparison.difference is not None and comparison.difference <= SAME_ROUNDINGS * probe.rounding
             if comparison.verdict == "no" and is_near and self._get_dtype() != "fp32":
-                text = f"{comparison.text}. 16 bits can round away a small change of an adapter: set dtype=float32"
+                text = f"{comparison.text}. 16-bit precision can round away a small adapter update: set dtype=float32"
                 comparison = Comparison("cannot tell", comparison.difference, text)
-            self._report(f"adapter {name}", probe, comparison, "the engine has other weights", remedy, is_adapter=True)
+            self._report(
+                f"adapter {name}", probe, comparison, "the engine has different weights", remedy, is_adapter=True
+            )
 
     async def _prepare_probe(self, probe: Probe | None, where: str) -> Probe | None:
         """Returns the part of the probe that fits into the context, or None after logging why there is no check."""
@@ -83,7 +84,7 @@ class EngineCheck:
         else:
             reason = probe.explain_unusable()
         if reason or probe is None:
-            logger.info("%s: the weights are not checked, because %s.", where, reason)
+            logger.info("%s: skipping the weight check because %s.", where, reason)
             return None
         return probe.shorten(self._engine.model_config.max_model_len - 1)
 
@@ -129,7 +130,7 @@ class EngineCheck:
             cause = self._find_expected_cause(probe, is_adapter=is_adapter)
         if comparison.verdict == "no" and cause is None:
             raise ModelError(where, f"{problem}: {comparison.text}.", f"{remedy} {_SKIP_HINT}")
-        details = f" A likely cause: {cause}." if cause else ""
+        details = f" Likely cause: {cause}." if cause else ""
         logger.warning("%s: cannot tell whether the engine has these weights: %s.%s", where, comparison.text, details)
 
     def _find_expected_cause(self, probe: Probe, *, is_adapter: bool) -> str | None:
@@ -137,11 +138,13 @@ class EngineCheck:
         if option := _find_changing_option(self._args.engine):
             return f"engine.{option} is set"
         if bool(self._engine.model_config.quantization) != probe.is_quantized:
-            return f"only one of the served model and the model of {PROBE_FILE} is quantized"
+            return f"either the served model or the model in {PROBE_FILE} is quantized, but not both"
         if probe.is_quantized and runs_on_cpu(self._engine) and cpu_lacks("vnni"):
             return "this CPU has no VNNI, so sums of 8-bit products can overflow"
         if not is_adapter and probe.loses_change_in(self._get_dtype()):
-            return f"the engine casts them to {self._get_dtype()}, which loses the training's change. Set dtype=float32"
+            return (
+                f"the engine casts them to {self._get_dtype()}, which loses the fine-tuning update. Set dtype=float32"
+            )
         return None
 
     def _get_dtype(self) -> str:
@@ -149,15 +152,15 @@ class EngineCheck:
 
 
 def describe_template_mismatch(args: ModelArgs, probe: Probe | None, where: str) -> str | None:
-    """Returns a warning if a server has another chat template than the training of a model or adapter."""
+    """Returns a warning if the server's chat template differs from the one used to train a model or adapter."""
     if not (probe and (probe.template or probe.system)):
         return None
     folder = resolve_model_folder(args.model)
     served_template = read_chat_template(args.engine, find_tokenizer_folder(folder, args.engine))
     if args.verify and probe.template and digest_template(served_template) != probe.template:
         return (
-            f"{where} was trained with another chat template than the server has, so its chats can get other prompts. "
-            "Set engine.chat_template to the chat_template.jinja that the run has exported."
+            f"{where} was trained with a different chat template from the server's, so its prompts may not match. "
+            "Set engine.chat_template to the chat_template.jinja exported by the run."
         )
     served_system = find_default_system(served_template)
     if served_system and read_config_json(folder).get("model_type") == "gpt_oss":

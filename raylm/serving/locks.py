@@ -1,7 +1,7 @@
-"""Locks for the programs that share the Serve of one cluster.
+"""Locks that let several programs share a cluster's Serve instance.
 
-Each application has its own lock, because a deployment takes minutes and must not delay another team. The lock of Serve
-is held for seconds, so that no program shuts Serve down while another one adds the first application.
+Each application has its own lock, because deploying takes minutes and must not block another team. The Serve lock is
+held for seconds, and keeps one program from shutting Serve down while another adds the first application.
 """
 
 import time
@@ -19,13 +19,13 @@ _SERVE_TIMEOUT_S = 180.0
 
 
 def hold_application_lock(app_name: str) -> AbstractContextManager[None]:
-    """Holds the right to change an application. Raises ServingError if another process has it."""
+    """Locks an application for changes. Raises ServingError if another process holds the lock."""
     problem = f"another raylm command is changing the application {app_name!r}."
     return _hold_lock(f"application/{app_name}", _APPLICATION_TIMEOUT_S, problem)
 
 
 def hold_serve_lock() -> AbstractContextManager[None]:
-    """Holds the right to start Serve or to shut it down. Waits for other processes, then raises ServingError."""
+    """Locks Serve for startup or shutdown. Raises ServingError if waiting for another process times out."""
     return _hold_lock("serve", _SERVE_TIMEOUT_S, "another raylm command is starting or stopping Ray Serve.")
 
 
@@ -60,7 +60,7 @@ def _hold_lock(name: str, timeout_s: float, problem: str) -> Iterator[None]:
             lock = ray.remote(num_cpus=0)(_LockActor).options(name=name, namespace=_NAMESPACE).remote()
         except ValueError:  # the name is in use, and stays so for a moment after its process has ended
             if time.monotonic() > deadline:
-                raise ServingError("cluster", problem, "Wait until it has finished.") from None
+                raise ServingError("cluster", problem, "Wait for it to finish.") from None
             time.sleep(_POLL_S)
     try:
         yield

@@ -1,4 +1,4 @@
-"""The plan of a server: its models with their files, GPUs and names, its gateway, and its admission control.
+"""Plans a server: its models (files, GPUs and names), gateway and admission control.
 
 `plan_server` reports all errors that can be found before an engine starts. Everything after it uses the plan: `raylm
 serve` and `raylm deploy` build the application from it, `--dry-run` prints it, and the cluster stores it, so that the
@@ -62,20 +62,19 @@ class PlannedModel(BaseConfig):
     """One model, ready for deployment."""
 
     args: ModelArgs
-    """Arguments of its replicas. Paths are absolute, `name` and `max_lora_rank` are set."""
+    """Replica arguments, with absolute paths and with `name` and `max_lora_rank` set."""
     requested: ModelArgs
     """`args` without the values derived from the adapters. Upgrades compare these."""
     deployment: str
     """Name of its Serve deployment."""
     num_gpus: float
-    """Number of GPUs of one replica."""
+    """Number of GPUs per replica."""
     adapters: dict[str, str]
     """Name -> `digest_probe` of the adapters that can be served when the server starts."""
     is_alone: bool
     """Whether the application has no other model, so that its engine can use all CPU cores."""
     version: str
-    """Changes with the settings of a replica and with the files it reads. Serve replaces replicas with another
-    version."""
+    """Changes with a replica's settings and files. Serve replaces replicas whose version differs."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -89,7 +88,7 @@ class PlannedModel(BaseConfig):
 
 
 class ServePlan(BaseConfig):
-    """The plan of a server. Its JSON form contains no API keys."""
+    """A server plan. Its JSON form contains no API keys."""
 
     config: ServeConfig
     """The server's settings. Each model's resolved settings are in `models`."""
@@ -124,7 +123,7 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
 
     Raises ConfigError, ModelError, ServingError or ClusterError. Their message names the entry of `models`.
 
-    nodes: of the cluster, by default those of the connected Ray, else of this machine.
+    nodes: defaults to the connected cluster's nodes, or this machine if Ray isn't connected.
     may_grow: whether the cluster may get more nodes, so that the replicas do not have to fit yet.
     """
     if nodes is None:
@@ -146,13 +145,13 @@ def plan_server(config: ServeConfig, nodes: Sequence[Node] | None = None, *, may
 
 
 def warn_if_open(admission: AdmissionSettings, host: str) -> None:
-    """Logs a warning if other machines can use the server without an API key. host: address on which it listens."""
+    """Warns if other machines can use the server without an API key. `host` is the listening address."""
     if not admission.keys and host not in LOOPBACK:
         logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
 
 
 def list_serving_nodes() -> list[Node]:
-    """Returns the nodes of the connected Ray, else this machine, where a local Ray would start."""
+    """Returns the connected cluster's nodes, or this machine if Ray isn't connected."""
     import ray
 
     if ray.is_initialized():
@@ -206,12 +205,12 @@ def _replace_punctuation(name: str) -> str:
 
 
 def compute_version(*parts: object) -> str:
-    """Returns 16 hexadecimal digits that change with the parts and with the version of raylm."""
+    """Returns a 16-digit hex hash of the parts and the raylm version."""
     return hashlib.sha256(repr([__version__, *parts]).encode()).hexdigest()[:16]
 
 
 def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None = None) -> str:
-    """Returns the version of a model's replicas, which changes with their settings and the content that these name.
+    """Returns a model's replica version, which changes with its settings and the files they refer to.
 
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
     because a replica loads their new versions while it runs.

@@ -1,4 +1,4 @@
-"""Ends the processes that a server has started and left behind."""
+"""Cleans up the processes that a server leaves behind."""
 
 import logging
 import math
@@ -35,18 +35,15 @@ class ChildProcesses:
         self._block_has_ended = threading.Event()
 
     def record(self) -> None:
-        """Records the running processes and their parents.
-
-        Once a parent has ended, its children cannot be found any more.
-        """
+        """Records the running processes and their parents, since children can't be found once their parent exits."""
         for process in set(psutil.Process().children(recursive=True)) - self._preexisting:
             with suppress(psutil.NoSuchProcess):
                 self._parents.setdefault(process, process.parent())
 
     def kill_orphans(self) -> None:
-        """Waits a few seconds for recorded processes whose parent has ended, then kills them by their ids.
+        """Gives recorded orphans a few seconds to exit, then kills them by PID.
 
-        The engine and HAProxy normally exit after their replica or proxy actor. This call is for those that do not.
+        This is a fallback: the engine and HAProxy normally exit after their replica or proxy actor.
         """
         self._block_has_ended.set()
         orphans = [process for process, parent in self._parents.items() if parent is None or not _is_running(parent)]
@@ -69,7 +66,7 @@ class ChildProcesses:
             self.record()
             if has_died(gcs_address):
                 deadline = min(deadline, time.monotonic() + _GRACE_S)
-        logger.warning("Ray has ended before the server: killing the processes of both")
+        logger.warning("Ray exited before the server: killing their remaining processes")
         for signal_number in (
             signal.SIGSTOP,
             signal.SIGKILL,
@@ -84,7 +81,7 @@ class ChildProcesses:
 
 @contextmanager
 def clean_up_processes(*, has_own_ray: bool = False) -> Iterator[ChildProcesses]:
-    """Kills the processes that Ray and Serve leave behind after the block. SIGTERM ends the block as ctrl-c does.
+    """Kills any processes that Ray and Serve leave behind after the block. Treats SIGTERM like Ctrl-C.
 
     has_own_ray: whether the block starts a local Ray.
     """

@@ -52,13 +52,13 @@ class HttpProxy:
         return make_local_url(self.host, self.port, has_tls=self.has_tls)
 
     def make_url(self, route_prefix: str) -> str:
-        """Returns the URL of an application, without a final slash."""
+        """Returns an application's URL, without a trailing slash."""
         return self.url + route_prefix.removesuffix("/")
 
 
 @contextmanager
 def run_proxy(config: ServeConfig, *, is_autoscaled: bool = False) -> Iterator[HttpProxy]:
-    """Calls `start_proxy`. If that has started Serve, calls `shut_down_if_empty` at the end of the block."""
+    """Calls `start_proxy` and, if that started Serve, `shut_down_if_empty` on exit."""
     from ray.exceptions import RayError
 
     proxy = start_proxy(config, detached=False, is_autoscaled=is_autoscaled)
@@ -74,13 +74,13 @@ def run_proxy(config: ServeConfig, *, is_autoscaled: bool = False) -> Iterator[H
 
 
 def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = False) -> HttpProxy:
-    """Starts Serve on the connected cluster. If Serve already runs, uses it with its address and proxy.
+    """Starts Serve on the connected cluster, or reuses a running instance with its address and proxy.
 
     Raises ServingError if the port is in use, HAProxy is requested but not installed, TLS is requested and the running
     Serve has none, or the proxy does not start in time.
 
     detached: whether Serve keeps running after this process.
-    is_autoscaled: whether the number of replicas of the application changes.
+    is_autoscaled: whether the application's replica count can change.
     """
     from ray import serve
 
@@ -88,10 +88,10 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
         if config.tls_cert_file is not None and not running.has_tls:
             raise ServingError(
                 "tls_cert_file",
-                f"Serve already runs at {running.host}:{running.port}, without TLS.",
+                f"Serve is already running at {running.host}:{running.port}, without TLS.",
                 "Start it with ssl_certfile and ssl_keyfile in its http_options, or omit tls_cert_file.",
             )
-        logger.info("using the Serve that already runs at %s:%d", running.host, running.port)
+        logger.info("using the Serve instance running at %s:%d", running.host, running.port)
         return running
     check_port(config.host, config.port)
     nodes = list_nodes()
@@ -114,7 +114,7 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
         shutil.rmtree(private_folder, ignore_errors=True)
         if isinstance(error, TimeoutError):
             problem = "Ray Serve's proxy did not start in time."
-            raise ServingError(f"port {config.port}", problem, "Free CPUs of the node, then try again.") from None
+            raise ServingError(f"port {config.port}", problem, "Free up CPUs on the node, then try again.") from None
         raise
     return HttpProxy(config.host, config.port, proxy, config.tls_cert_file is not None, private_folder)
 
@@ -129,7 +129,7 @@ def make_private(folder: str) -> None:
 
 
 def find_proxy() -> HttpProxy | None:
-    """Returns the proxy of the Serve that runs on the connected cluster, or None."""
+    """Returns Serve's proxy on the connected cluster, or None if Serve isn't running."""
     options = find_http_options()
     if options is None:
         return None
@@ -150,7 +150,7 @@ def shut_down_if_empty() -> bool:
 
     with hold_serve_lock():
         if names := list(list_applications()):
-            logger.info("Ray Serve keeps running for: %s", ", ".join(names))
+            logger.info("leaving Ray Serve running for: %s", ", ".join(names))
             return False
         serve.shutdown()
         return True
@@ -217,8 +217,8 @@ def make_controller_environment(proxy: str, private_folder: str, *, port: int, d
 
 
 def find_free_ports(count: int, *, reserved: int | None = None) -> list[int]:
-    """Returns different ports of `_INTERNAL_PORTS`, except `reserved`, that no process listens on now. Raises
-    ServingError if there are too few."""
+    """Returns distinct free ports from `_INTERNAL_PORTS`, skipping `reserved`. Raises ServingError if there are too
+    few."""
     ports = []
     for index in itertools.islice(_port_indices, len(_INTERNAL_PORTS)):
         port = _INTERNAL_PORTS[index % len(_INTERNAL_PORTS)]

@@ -1,4 +1,4 @@
-"""One replica: vLLM's AsyncLLM and vLLM's ASGI app in one process.
+"""A Serve replica that runs vLLM's AsyncLLM and ASGI app in one process.
 
 The proxy sends requests directly to vLLM's routes, so every route, parser and error is vLLM's. The only interface to
 Serve is the method `__serve_build_asgi_app__`, which Ray Serve calls after the constructor (documented at
@@ -60,10 +60,10 @@ _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w
 class Replica:
     """Holds the engine for the life of a Serve replica.
 
-    admission: settings of admission control; None if the gateway does it.
+    admission: admission control settings, or None behind a gateway.
     adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
       adapters and later exports cannot prevent a restart.
-    plan: of the whole server, for `read_plan`. None outside of Serve.
+    plan: the whole server's plan, for `read_plan`. None outside of Serve.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
@@ -169,7 +169,7 @@ class Replica:
                 pass
 
     async def read_plan(self) -> ServePlan | None:
-        """Returns the ServePlan with which this replica was started (running_plan.py)."""
+        """Returns the ServePlan this replica was started with (running_plan.py)."""
         return self._plan
 
     async def check_health(self) -> None:
@@ -192,12 +192,12 @@ class ReplicaProcess:
 
     @should_exit.setter
     def should_exit(self, _: bool) -> None:
-        logger.error("The engine is dead. This replica exits, and Serve starts another one.")
+        logger.error("The engine is dead. Exiting so that Serve can replace this replica.")
         os._exit(1)
 
 
 def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None = None) -> Namespace:
-    """Returns the arguments of vLLM's server for this machine. Raises ServingError if vLLM's parser refuses one."""
+    """Returns vLLM's server arguments for this machine. Raises ServingError if vLLM's parser rejects one."""
     import torch
 
     from raylm.models.weight_files import resolve_engine_folder

@@ -1,4 +1,4 @@
-"""Limits on how much memory and time a small request can claim.
+"""Keeps a small request from consuming excessive memory or time.
 
 `max_request_mib` bounds the body. These checks bound what multiplies it: batches, tokenizer arguments, schemas and
 compressed images. Numbers are read from vLLM's parsed request, where `"128"` is 128. When a vLLM upgrade adds a route
@@ -19,7 +19,7 @@ from raylm.engines.request_parsing import count_pixels
 from raylm.engines.vllm_errors import make_validation_error
 
 MAX_ENTRIES = 2048
-"""Maximum number of prompts in a request, as in OpenAI's API, and of completions for all of them together."""
+"""Maximum number of prompts per request, as in OpenAI's API. Also caps the total number of completions."""
 _MAX_PADDED_PROMPTS = 32  # each becomes as long as the context
 _MAX_TOTAL_DEPTH = 1_000_000
 _MAX_SHARED_MIB = 16
@@ -104,7 +104,7 @@ def _count_prompts(request: BaseModel) -> dict[str, int]:
 def _check_batch(fields: Mapping[str, object], prompt_counts: Mapping[str, int]) -> None:
     for name, count in prompt_counts.items():
         if count > MAX_ENTRIES:
-            message = f"{name} has {count} entries, and at most {MAX_ENTRIES} are allowed. Send several requests."
+            message = f"{name} has {count} entries, but at most {MAX_ENTRIES} are allowed. Send several requests."
             raise make_validation_error(message, name)
     num_prompts = max(prompt_counts.values(), default=1)
     if fields.get("padding") == "max_length" and num_prompts > _MAX_PADDED_PROMPTS:
@@ -117,7 +117,7 @@ def _check_batch(fields: Mapping[str, object], prompt_counts: Mapping[str, int])
         raise make_validation_error(f"{message} Lower n, or send several requests.", "n")
     formats = fields.get("embedding_types")
     if isinstance(formats, list) and len(set(map(str, formats))) < len(formats):  # each converts the whole batch
-        raise make_validation_error("embedding_types names a type twice. Remove the repetition.", "embedding_types")
+        raise make_validation_error("embedding_types lists a type twice. Remove the duplicate.", "embedding_types")
     shared = {name: value for name, value in fields.items() if name not in prompt_counts}
     _check_repeated_size(shared, num_sequences, "prompts or completions", _MAX_SHARED_MIB)
 
@@ -128,7 +128,7 @@ def _check_template_variables(fields: Mapping[str, object], tokenizer_arguments:
         return
     for name in variables:
         if name in tokenizer_arguments:
-            kind = "an untrusted chat template" if name == "chat_template" else "an argument of the tokenizer"
+            kind = "an untrusted chat template" if name == "chat_template" else "a tokenizer argument"
             message = f"chat_template_kwargs can only set template variables, and {name} is {kind}. Remove it."
             raise make_validation_error(message, "chat_template_kwargs")
     # A template prints variables such as eos_token once per message.
@@ -168,7 +168,7 @@ def _check_schemas(fields: Mapping[str, object]) -> None:
                 totals[key] += int(count)
         pattern = schema.get("pattern")
         if isinstance(pattern, str) and _LONG_REPETITION.search(pattern):
-            message = "Repetitions in the pattern of a schema must be below 1000. Use maxLength instead."
+            message = "Repeat counts in a schema's pattern must be below 1000. Use maxLength instead."
             raise make_validation_error(message, "pattern")
 
 

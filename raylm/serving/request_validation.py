@@ -1,4 +1,4 @@
-"""Refuses requests that the model can't serve or that cost too much (request_cost.py), and removes client ids."""
+"""Rejects requests that the model can't serve or that cost too much (request_cost.py), and strips client ids."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
@@ -22,7 +22,7 @@ _PART_LISTS = ("content", "content_parts", "output")
 
 
 class InvalidParameter(NamedTuple):
-    """The reason why a request is refused."""
+    """Why a request was rejected."""
 
     parameter: str
     message: str
@@ -62,10 +62,9 @@ def add_request_validation(
 
 
 def remove_media_ids(body: Mapping[str, Any]) -> None:
-    """Removes `uuid` from the content parts of a request.
+    """Removes `uuid` from a request's content parts.
 
-    vLLM would use it as the key of an image in caches that all API keys share, so a client could read or replace the
-    image of another.
+    vLLM uses it as the key in image caches shared by all API keys, so one client could read or replace another's image.
     """
     pending = [body, *body.values()]
     while pending:
@@ -80,7 +79,7 @@ def remove_media_ids(body: Mapping[str, Any]) -> None:
 
 
 def check_tools(body: Mapping[str, Any], supports_auto_tool_choice: bool) -> InvalidParameter | None:
-    """Returns the reason to refuse a request that lets the model choose a tool if that is not supported, else None.
+    """Returns a rejection reason if the request needs automatic tool choice and that's unsupported, otherwise None.
 
     If the request forces a call, sets `strict` for each tool that does not set it, so that the arguments follow the
     schema. vLLM's `tool_strict_level=parameter` would do this for all requests with tools. One schema that xgrammar

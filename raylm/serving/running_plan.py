@@ -1,4 +1,4 @@
-"""Asks a running application for its plan, whichever program has started it.
+"""Reads a running application's plan, regardless of which program started it.
 
 Each deployment gets the plan as an argument of its constructor (application.py). Serve keeps the arguments while the
 version is the same, so a deployment's plan is current only for its own part: one model, or keys, limits and the list of
@@ -25,13 +25,13 @@ _REPLICA_TIMEOUT_S = 30.0
 
 
 def list_raylm_applications() -> list[str]:
-    """Returns the names of the applications that raylm has made, in alphabetical order."""
+    """Returns the sorted names of the applications created by raylm."""
     applications = list_applications()
     return sorted(name for name in applications if _has_raylm_deployments(name, applications[name].deployments))
 
 
 def is_raylm_application(app_name: str) -> bool:
-    """Returns whether raylm has made an application, also by a Serve configuration. False until Serve has built it."""
+    """Returns whether raylm created an application, including via a Serve config. False until Serve has built it."""
     application = find_application(app_name)
     return application is not None and _has_raylm_deployments(app_name, application.deployments)
 
@@ -39,14 +39,14 @@ def is_raylm_application(app_name: str) -> bool:
 def read_running_plans(app_name: str) -> list[ServePlan]:
     """Returns the plan that serves requests and, during an upgrade, the one that is starting. Empty if nothing runs.
 
-    Raises ServingError if raylm has not made the application, or cannot find out what it runs.
+    Raises ServingError if raylm didn't create the application or can't determine what it runs.
     """
     application = find_application(app_name)
     if application is None:
         return []
     deployments = application.deployments
     if not _has_raylm_deployments(app_name, deployments):
-        problem = f"runs an application {app_name!r} that raylm has not made, or Serve has not built (`serve status`)."
+        problem = f"runs an application {app_name!r} that raylm did not create or Serve has not built (`serve status`)."
         raise ServingError("cluster", problem, OWN_APPLICATION_REMEDY)
 
     def read_serving(name: str) -> ServePlan:
@@ -63,8 +63,8 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         ingress = read_deployment_target(_get_ingress_name(deployments), app_name)
     except Exception as error:  # other code has made the arguments, so unpickling can raise anything
         problem = (
-            f"cannot find out what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
-            "It is changing, or another version of raylm has started it."
+            f"cannot determine what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
+            "It is being updated, or was started by another version of raylm."
         )
         remedy = (
             f"Try again, or use that version. If it is yours, raylm deploy --delete app_name={app_name} removes it."
@@ -79,7 +79,7 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
 def find_target_plan(app_name: str) -> ServePlan | None:
     """Returns the plan with which Serve starts the replicas of an application, without asking a replica.
 
-    Returns None if the application does not exist, raylm has not made it, or this version cannot read its plan.
+    Returns None if the application does not exist, raylm didn't create it, or this version cannot read its plan.
     """
     application = find_application(app_name)
     if application is None or not _has_raylm_deployments(app_name, application.deployments):
@@ -91,10 +91,9 @@ def find_target_plan(app_name: str) -> ServePlan | None:
 
 
 def read_running_options(running: ServePlan) -> DeploymentOptions:
-    """Returns the options with which the deployments of the running plan keep their replicas. Omits deployments
-    in the middle of an upgrade.
+    """Returns the options that let running deployments keep their replicas. Omits deployments that are mid-upgrade.
 
-    The plan does not determine them: `serve deploy` gives deployments its own version, and the settings of its file.
+    These can't be derived from the plan, because `serve deploy` applies its own version and its file's settings.
     """
     app_name = running.config.app_name
     application = find_application(app_name)

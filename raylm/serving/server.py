@@ -50,9 +50,9 @@ class Endpoint(ReadableResult):
 
     url: str
     """`http://HOST:PORT`, or https with TLS, followed by the route prefix if it is not /. OpenAI clients use
-    `url + "/v1"`. In a browser, it is a chat page."""
+    `url + "/v1"`. Open it in a browser to chat."""
     model: str
-    """Name that clients send as `model`. With several models, the name of the first."""
+    """Name that clients send as `model` (the first model's, if there are several)."""
     proxy: str
     """`haproxy`, `python`, or `running` if Serve was already running."""
     adapter: str | None = None
@@ -88,11 +88,11 @@ def plan_endpoint(config: ServeConfig) -> ServePlan:
 
 @contextmanager
 def run_server(config: ServeConfig) -> Iterator[Endpoint]:
-    """Serves models with OpenAI's routes until the block ends. Listens on loopback unless `host` is set.
+    """Runs an OpenAI-compatible server until the block exits. Listens on loopback unless `host` is set.
 
-    Uses the connected Ray, else `cluster_address` or RAY_ADDRESS, else starts a local Ray. Ctrl-C and SIGTERM end the
-    block, the application and every process that it started. Other applications keep running, and Serve with them.
-    Raises ConfigError, ModelError, ClusterError or ServingError; if an engine fails to start, the error has its reason.
+    Uses the current Ray connection, then `cluster_address` or RAY_ADDRESS, and otherwise starts Ray locally. Ctrl-C or
+    SIGTERM exits the block and stops the application and all its processes. Serve stays up for any other applications.
+    Raises ConfigError, ModelError, ClusterError or ServingError, including the reason if an engine fails to start.
     """
     has_own_ray = is_local(config.cluster_address)
     early_plan = None

@@ -1,7 +1,7 @@
-"""Checks that an application fits next to the others on the same Serve.
+"""Checks that an application can share a Serve instance with the others on it.
 
-Each application has its own name and route prefix. Serve sends a request to the application with the longest matching
-prefix. Host, port and proxy exist once, and belong to the program that has started Serve.
+Each application has its own name and route prefix, and the longest matching prefix gets the request. The host, port and
+proxy are shared, and are set by whichever program started Serve.
 """
 
 import logging
@@ -24,7 +24,7 @@ SERVER_ROUTES = frozenset(
         *("pooling", "classify", "score", "rerank", "kv_event_sources", "fault_tolerance", "static"),
     }
 )
-"""First parts of the paths that a server responds to."""
+"""The first path segment of each server route."""
 
 
 def describe_application(app_name: str) -> str:
@@ -36,12 +36,12 @@ def describe_application(app_name: str) -> str:
         return f"{description} (serves {', '.join(plan.names)})"
     if is_raylm_application(app_name):
         return description
-    return f"{description} (not made by raylm)"
+    return f"{description} (not created by raylm)"
 
 
 def check_other_applications(plan: ServePlan) -> None:
     """Raises ServingError if the plan would take requests from another application or lose requests to one.
-    Warns if Serve runs at another address than the plan's."""
+    Warns if Serve's address differs from the plan's."""
     config = plan.config
     route_prefixes = list_route_prefixes()
     if config.app_name not in route_prefixes:  # an upgrade keeps its prefix, whatever has been deployed since
@@ -55,7 +55,7 @@ def check_other_applications(plan: ServePlan) -> None:
 
 
 def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
-    """Returns whether an application at `inner_prefix` would get requests of a raylm server at `server_prefix`."""
+    """Returns whether an application at `inner_prefix` would shadow a raylm server's routes at `server_prefix`."""
     parent = server_prefix.removesuffix("/") + "/"
     return inner_prefix.startswith(parent) and inner_prefix.removeprefix(parent).partition("/")[0] in SERVER_ROUTES
 
@@ -64,7 +64,7 @@ def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
     """Warns if the user has set another host or port than those of the running Serve."""
     for key, value in (("host", proxy.host), ("port", proxy.port)):
         if key in config.model_fields_set and getattr(config, key) != value:
-            logger.warning("%s is not used: Serve already runs with %s=%s for all applications", key, key, value)
+            logger.warning("%s is ignored: Serve is already running with %s=%s for all applications", key, key, value)
 
 
 def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
@@ -84,7 +84,7 @@ def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], r
             problem = "would lose requests to"
         else:
             continue
-        remedy = "Set another route_prefix, such as /NAME."
+        remedy = "Set a different route_prefix, such as /NAME."
         if name in raylm_names and prefix == other_prefix:
             remedy = f"{OWN_APPLICATION_REMEDY} If it is yours, raylm deploy upgrades it with app_name={name}."
         raise ServingError(f"route_prefix {prefix}", f"{problem} the {describe_application(name)}.", remedy)

@@ -1,4 +1,4 @@
-"""The running Serve applications: their state, and whether they respond."""
+"""Reports the status and health of running Serve applications."""
 
 import logging
 import re
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-OWN_APPLICATION_REMEDY = "To run next to it, set app_name and route_prefix to values of your own."
+OWN_APPLICATION_REMEDY = "To run alongside it, set your own app_name and route_prefix."
 _POLL_S = 0.5  # polling Serve uses CPU time that the starting engine needs
 _HEALTH_TIMEOUT_S = 2.0
 
 
 def list_applications() -> "dict[str, ApplicationStatusOverview]":
-    """Returns Serve's status of each application by name, also of those that raylm has not made."""
+    """Returns each application's Serve status by name, including applications raylm didn't create."""
     from ray import serve
 
     return serve.status().applications if is_serve_running() else {}
@@ -37,7 +37,7 @@ def find_application(app_name: str) -> "ApplicationStatusOverview | None":
 
 
 def describe_loading(plan: ServePlan) -> str:
-    """Returns the phase in the progress line while the engines of a plan start."""
+    """Returns the progress text shown while a plan's engines start."""
     return f"loading {join_names([model.args.model for model in plan.models])} and starting vLLM"
 
 
@@ -54,7 +54,7 @@ def submit_application(app: "Application", config: ServeConfig) -> None:
 
 
 def wait_for_application(plan: ServePlan, url: str) -> None:
-    """Returns when the submitted application runs and responds.
+    """Waits until the submitted application is running and responding.
 
     Logs Serve's messages while it waits, for example that too few CPUs are free. Raises ServingError with the replica's
     reason as soon as Serve reports a failure, or after `start_timeout_s`.
@@ -89,7 +89,7 @@ def announce_context_length(plan: ServePlan, args: ModelArgs, num_tokens: int) -
 
 
 def log_context_lengths(plan: ServePlan) -> None:
-    """Logs the context length of each model whose engine has chosen it."""
+    """Logs each context length that an engine chose automatically."""
     for model in plan.models:
         if model.args.max_model_len is None and (stored := read_from_cluster(_make_context_key(plan, model.args))):
             log_context_length(model.names[0], int(stored))

@@ -51,7 +51,7 @@ def check_upgrade(running: ServePlan, plan: ServePlan) -> None:
         losses += _compare_model(model, running, plan)
     if not losses:
         return
-    lines = [f"has changed nothing, because the application {running.config.app_name!r} would lose:"]
+    lines = [f"changed nothing, because the application {running.config.app_name!r} would lose:"]
     lines += [f"  {loss.description}" for loss in losses]
     keep = [loss.keep for loss in losses]
     drop = ["api_key_file=none"] if lost_keys else []
@@ -162,7 +162,7 @@ def _describe_loss(subject: str, key: str, value: object, entry: str = "", *, se
     if entry:
         for part in reversed(key.split(".")):
             shown = {part: shown}
-        keep = f"add {json.dumps(shown)} to the entry {entry} of models"
+        keep = f"add {json.dumps(shown)} to the {entry} entry in models"
     else:
         keep = _format_override(key, shown)
     return _UpgradeLoss(f"{subject}. To keep: {keep}{note}", "" if entry or note else keep, setting)

@@ -1,6 +1,6 @@
-"""`raylm verify`: checks whether a server runs the trained model, with the tokenizer and chat template of the training.
+"""`raylm verify`: checks that a server runs the trained model, with the same tokenizer and chat template.
 
-It uses only routes of vLLM that clients use too, so it works behind the gateway and with vLLM's own server.
+It uses only vLLM's client-facing routes, so it works behind the gateway and with vLLM's own server.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,7 +28,7 @@ _LOGIT_STEP = 2.0**-13
 
 @dataclass(frozen=True, slots=True)
 class Verification(ReadableResult):
-    """The result of `raylm.verify`. It is true only if the verdict is `yes`.
+    """The result of `raylm.verify`. Truthy only if the verdict is `yes`.
 
     Example:
         verification = raylm.verify("http://127.0.0.1:8000", "runs/mine")
@@ -38,20 +38,20 @@ class Verification(ReadableResult):
     verdict: Verdict
     """`yes`, `no` or `cannot tell`."""
     model: str
-    """Name of the server's model that matches best."""
+    """Name of the best-matching served model."""
     difference: float | None
     """Root mean square of the differences from the exported files, in nats per token. None if nothing was compared."""
     text: str
-    """The reason."""
+    """The reason for the verdict."""
     kept_ratio: float | None = None
-    """Fraction of the training's change that the exported files keep."""
+    """Fraction of the fine-tuning update preserved in the exported files."""
 
     def __bool__(self) -> bool:
         return self.verdict == "yes"
 
 
 def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verification:
-    """Compares the models of a server with an exported model or adapter, and returns the best match.
+    """Compares a server's models against an exported model or adapter, and returns the best match.
 
     model_url: `URL`, or `URL#NAME` to compare only that model.
     """
@@ -78,7 +78,7 @@ def verify_server(model_url: str, model: AnyPath, api_key: str | None) -> Verifi
 
 
 def find_probes(model: AnyPath) -> list[Probe]:
-    """Returns the probe of a model or adapter, or those of the model and the adapter of a run or a sweep's best run."""
+    """Returns a model's or adapter's probe. For a run (or a sweep's best run), returns both probes."""
     folders = (model, parse_path(find_exported_model(to_location(model))), model / "adapter", model / "best/adapter")
     return [probe for folder in dict.fromkeys(folders) if (probe := read_probe(folder))]
 
@@ -100,7 +100,7 @@ def _compare_model(client: openai.OpenAI, card: Model, probe: Probe, url: str) -
     try:
         positions = _fetch_prompt_logprobs(client, card.id, probe)
         if positions is None:
-            return Comparison("cannot tell", None, "the server returns no log-probabilities of prompts")
+            return Comparison("cannot tell", None, "the server returns no prompt log-probabilities")
         tokens = [token for ids in probe.prompts for token in ids[1:]]
         log_probs = [position[str(token)]["logprob"] for token, position in zip(tokens, positions, strict=True)]
         weights = compare_with_trainer(probe, log_probs, is_fp32=_is_fp32(positions))
@@ -109,12 +109,12 @@ def _compare_model(client: openai.OpenAI, card: Model, probe: Probe, url: str) -
         difference = weights.difference
         return _compare_encodings(client, card.id, probe.encodings, max_model_len, weights)
     except (openai.APIConnectionError, openai.AuthenticationError) as error:
-        problem = f"does not respond: {first_line(error).rstrip('.')}."
+        problem = f"is not responding: {first_line(error).rstrip('.')}."
         raise ServingError(url, problem, "Check the URL and the API key.") from None
     except openai.APIStatusError as error:
         if "out of vocabulary" in error.message:
-            return Comparison("no", None, "the model of the server has a smaller vocabulary")
-        return Comparison("cannot tell", difference, f"the server refuses the requests: {first_line(error)}")
+            return Comparison("no", None, "the served model has a smaller vocabulary")
+        return Comparison("cannot tell", difference, f"the server rejected the requests: {first_line(error)}")
 
 
 def _fetch_prompt_logprobs(client: openai.OpenAI, name: str, probe: Probe) -> list[Mapping[str, Any]] | None:
@@ -159,8 +159,8 @@ def _compare_encodings(
                 weights, verdict="cannot tell", text=f"the server returns no token ids to check the {part}"
             )
         elif not encoding.matches(ids):
-            problem = f"the server has another {part.replace('_', ' ')} than the training"
-            remedy = f"Set engine.{part} to {source} that the run has exported"
+            problem = f"the server's {part.replace('_', ' ')} differs from the one used in training"
+            remedy = f"Set engine.{part} to {source} exported by the run"
             return replace(weights, verdict="no", text=f"{problem}. {remedy}")
     return result
 

@@ -1,4 +1,4 @@
-"""Connects to a Ray cluster, or starts a local Ray for the duration of a call."""
+"""Connects to a Ray cluster, or starts Ray locally for the duration of a call."""
 
 import importlib.metadata
 import logging
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 HEAD = "node:__internal_head__"
-"""Resource of the head node of every Ray cluster, with an amount of 1."""
+"""The resource that marks a Ray cluster's head node. Its amount is 1."""
 _OWN_RAY = "RAYLM_OWN_RAY"
 _USAGE = "RAY_USAGE_STATS_ENABLED"
 LOCAL_ENVIRONMENT = {
@@ -44,9 +44,9 @@ LOCAL_ENVIRONMENT = {
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
-    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of transformers
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of Transformers
 }
-"""Variables of a process that trains. They take effect only if they are set before PyTorch is imported."""
+"""Environment variables for training processes. They must be set before PyTorch is imported."""
 _FALSE_ALARMS = (
     "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
     "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
@@ -70,12 +70,12 @@ _GRACE_S = 10
 def connect_to_ray(
     address: str | None, *, num_cpus: int | None = None, environment: Mapping[str, str] | None = None
 ) -> Iterator[ModuleType]:
-    """Yields the connected `ray` module.
+    """Yields the connected `ray` module. Raises ClusterError if the cluster doesn't respond.
 
-    Uses the open connection if there is one, else the cluster at `address`, RAY_ADDRESS or that of this job. Without a
-    cluster, starts a local Ray with `num_cpus` logical CPUs (default: one per core), which stops at the end of the last
-    block that uses it.
-    environment: variables for a local Ray. Raises ClusterError if the cluster does not respond.
+    Reuses an open connection, or connects to `address`, RAY_ADDRESS or this job's cluster. Otherwise, starts Ray
+    locally with `num_cpus` logical CPUs (default: one per core) and stops it when the last block using it exits.
+
+    environment: variables for a local Ray instance.
     """
     import ray
 
@@ -84,7 +84,7 @@ def connect_to_ray(
         _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus, environment)))
     elif address and address not in ("auto", "local") and has_started_ray():
         logger.warning(
-            "This process has already started a Ray of its own, so the cluster at %s is not used. Call "
+            "This process already started its own Ray instance, so the cluster at %s is not used. Call "
             "raylm.connect(address) or ray.init(address) before you create a Dataset.",
             address,
         )
@@ -102,7 +102,7 @@ def connect_when_needed(address: str | None, *, num_cpus: int | None = None) -> 
 
 
 def require_ray() -> None:
-    """Makes the connection that `connect_when_needed` has put off, if there is one. Raises ClusterError."""
+    """Opens the connection that `connect_when_needed` deferred, if any. Raises ClusterError."""
     _CONNECT.get()()
 
 
@@ -153,7 +153,7 @@ def _connect(
             _start_local(ray, num_cpus)
         cores = count_cores()
         machine = "" if num_cpus == cores else f" on a machine with {format_count(cores, 'core')}"
-        logger.info("started a local Ray with %s%s", format_count(num_cpus, "logical CPU"), machine)
+        logger.info("started a local Ray instance with %s%s", format_count(num_cpus, "logical CPU"), machine)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
     is_over = threading.Event()
@@ -184,7 +184,7 @@ def _exit_after_ray(ray: ModuleType, gcs_address: str, is_over: threading.Event)
 
 
 def _terminate() -> NoReturn:
-    sys.stderr.write("terminated: the local Ray has ended. Checkpoints and finished parts are kept.\n")
+    sys.stderr.write("terminated: the local Ray instance exited. Checkpoints and finished parts are kept.\n")
     os._exit(128 + signal.SIGTERM)
 
 
@@ -241,7 +241,7 @@ def _resolve_dashboard_url(address: str) -> str:
     except (OSError, ValueError, KeyError) as error:
         raise _make_connection_error(address, error) from None
     if session_name not in clusters:
-        problem = "is the address of a dashboard, and this machine is not a node of its cluster."
+        problem = "is a dashboard address, and this machine is not a node of its cluster."
         remedy = f"{_JOB_REMEDY} Or unset RAY_ADDRESS to run on this machine."
         raise ClusterError(f"Ray cluster {address}", problem, remedy)
     return clusters[session_name]
@@ -278,8 +278,8 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
 
 
 def start_actor(node: str, kind: type, *arguments: Any, **options: int) -> "ActorHandle":
-    """Starts an actor on the node with this id. It reserves no CPU, and ends with this process. options: for Ray, such
-    as `max_restarts`."""
+    """Starts an actor on the given node. It reserves no CPU and exits with this process. options: Ray actor options,
+    such as `max_restarts`."""
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -298,7 +298,7 @@ def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
 
 
 def list_other_nodes() -> list[dict[str, Any]]:
-    """Returns Ray's descriptions of the nodes of the cluster, without the node of this process."""
+    """Returns Ray's description of every node except this one."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
@@ -318,7 +318,7 @@ def _make_connection_error(address: str, error: BaseException) -> ClusterError:
             )
         cause = cause.__cause__ or cause.__context__
     problem = " ".join(str(error).split()[:30]).rstrip(".")
-    remedy = "Install its versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
+    remedy = "Install matching versions here." if "Version mismatch" in problem else "Start it, or unset RAY_ADDRESS."
     return ClusterError(f"Ray cluster {address}", f"does not respond: {problem}.", remedy)
 
 
@@ -334,12 +334,12 @@ def is_local(address: str | None) -> bool:
 
 
 def describe_connecting(address: str | None) -> str:
-    """Returns the phase in which `connect_to_ray` is called, for the progress."""
+    """Returns the progress text shown while `connect_to_ray` runs."""
     return "starting Ray" if is_local(address) else "connecting to Ray"
 
 
 def uses_local_ray() -> bool:
-    """Returns whether this process uses a local Ray that `connect_to_ray` has started. It has no dashboard."""
+    """Returns whether this process uses a local Ray instance (without a dashboard) started by `connect_to_ray`."""
     return os.environ.get(_OWN_RAY) == "1"
 
 
@@ -366,7 +366,7 @@ def find_local_gpus() -> int:
 
 
 def is_on_cluster() -> bool:
-    """Returns whether this process is connected to a cluster, rather than to a Ray that it started, or to none."""
+    """Returns whether this process is connected to a cluster that it didn't start itself."""
     return is_connected() and not uses_local_ray() and not has_started_ray()
 
 
@@ -390,9 +390,9 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
         except Exception as error:  # Ray raises a bare Exception here
             ray.shutdown()
             if attempt == 2:
-                problem = f"does not start: {first_line(error)}"
-                raise ClusterError("a local Ray", problem, "Free memory, disk or CPU.") from error
-            logger.warning("The local Ray did not start in time, retrying: %s", error)
+                problem = f"failed to start: {first_line(error)}"
+                raise ClusterError("local Ray", problem, "Free up memory, disk or CPU.") from error
+            logger.warning("The local Ray instance did not start in time, retrying: %s", error)
 
 
 @contextmanager
@@ -408,7 +408,7 @@ def _keep_token_private() -> Iterator[None]:
 
 
 def quiet_ray() -> None:
-    """Hides log lines of Ray, such as one for each execution of a dataset."""
+    """Silences Ray's routine logging, such as the line for each dataset execution."""
     import ray.data  # noqa: F401  (the import sets its log level)
 
     for name in ("ray.data", "ray.train", "ray.tune"):

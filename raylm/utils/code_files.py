@@ -1,8 +1,7 @@
-"""Finds the files of the user's code that a setting names. Runs none of this code.
+"""Finds the user's source files behind a setting, without running them.
 
-The code of a setting is the file that it names, and the user's files that this one imports, directly or not. Imports
-are read from the syntax tree. So a change of a data file, or of a module that is imported by a computed name, is not
-noticed.
+These are the file that the setting names and every user file it imports, transitively. Imports are read from the syntax
+tree, so changes to data files or dynamically imported modules go unnoticed.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""Precision, speed of matrix products, and memory of the device."""
+"""Device helpers for precision, matmul throughput and memory."""
 
 import ctypes
 import functools
@@ -19,7 +19,8 @@ _PEAK_S = 0.2
 
 
 def has_usable_gpu() -> bool:
-    """Returns whether PyTorch can compute on a GPU. It calls some GPUs available for which it has no kernels."""
+    """Returns whether PyTorch can run on a GPU. It reports some GPUs as available despite having no kernels for
+    them."""
     return torch.cuda.is_available() and torch.cuda.get_device_capability() >= _MIN_CAPABILITY
 
 
@@ -30,13 +31,13 @@ def check_gpu(where: str, alternative: str = "") -> None:
     """
     if has_usable_gpu():
         return
-    problem = f"PyTorch {torch.__version__} cannot use the GPU of this worker."
+    problem = f"PyTorch {torch.__version__} cannot use this worker's GPU."
     if torch.cuda.is_available():
         remedy = "It needs compute capability 7.5 or higher: a T4, an RTX 20 series card, or anything newer."
     elif torch.version.cuda:
-        remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: from version 580 on for CUDA 13."
+        remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: version 580 or later for CUDA 13."
     else:
-        remedy = "It is the build for CPUs: on every node, delete .venv and run `make setup DEVICE=gpu`."
+        remedy = "This is its CPU build: on every node, delete .venv and run `make setup DEVICE=gpu`."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
 
 
@@ -59,7 +60,7 @@ def check_fp16(*, on_gpu: bool) -> None:
     if not on_gpu:
         raise ConfigError(
             "training.precision",
-            "fp16 needs a GPU: CPUs multiply it slowly.",
+            "fp16 needs a GPU: it is too slow on CPUs.",
             "Set training.precision=auto.",
         )
 
@@ -67,7 +68,7 @@ def check_fp16(*, on_gpu: bool) -> None:
 @functools.cache
 @torch.no_grad()
 def measure_peak_flops(precision: str, device: torch.device) -> float:
-    """Measures the floating-point operations per second of a square matrix product, the peak for MFU.
+    """Measures the FLOPS of a square matmul, which serves as the peak for MFU.
 
     Returns the maximum over several sizes and repetitions. On a CPU, the best size depends on the caches and the number
     of cores, and other processes, such as Ray's at startup, slow down long products.
@@ -130,8 +131,8 @@ def avoid_fragmentation() -> None:
 
 
 def measure_memory(device: torch.device) -> dict[str, float]:
-    """Returns the memory of this process in GiB. On a GPU, also the memory of tensors, its maximum since the last call,
-    and the memory that the allocator has reserved."""
+    """Returns this process's memory use in GiB. On a GPU, includes allocated memory, its peak since the last call, and
+    reserved memory."""
     import psutil
 
     metrics = {"host_gib": psutil.Process().memory_info().rss / 2**30}
@@ -144,7 +145,7 @@ def measure_memory(device: torch.device) -> dict[str, float]:
 
 
 def copy_to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Copies a CPU tensor to a device. The copy to a GPU starts in page-locked memory, so the host does not wait."""
+    """Copies a CPU tensor to a device. GPU copies go through pinned memory, so they don't block the host."""
     if device.type == "cuda":
         tensor = torch.empty_like(tensor, pin_memory=True).copy_(tensor)
     return tensor.to(device, non_blocking=True)
@@ -165,7 +166,7 @@ def _synchronize(device: torch.device) -> None:
 
 
 def raise_recompile_limit() -> None:
-    """Lets PyTorch compile 64 variants of a function. By default, it runs those after the eighth uncompiled."""
+    """Lets PyTorch compile 64 variants of a function. By default, it falls back to eager mode after eight."""
     torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
 
 

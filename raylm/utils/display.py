@@ -14,7 +14,7 @@ ResultT = TypeVar("ResultT")
 
 
 class ReadableResult:
-    """Base class of the dataclasses that the Python API returns. `print` and notebooks show one field in each line."""
+    """Base class for the Python API's result dataclasses. `print` and notebooks show one field per line."""
 
     __slots__ = ()
     __dataclass_fields__: ClassVar[dict[str, dataclasses.Field[Any]]]
@@ -50,8 +50,7 @@ def shows_log(function: Callable[Arguments, ResultT]) -> Callable[Arguments, Res
 
 
 def make_log_formatter() -> logging.Formatter:
-    """Returns the format of raylm's log. Lines have a time and a level unless someone watches them, as in a
-    terminal."""
+    """Returns raylm's log formatter. Lines include a time and level unless the output is interactive."""
     if sys.stderr.isatty() or is_notebook():
         return logging.Formatter("%(message)s")
     return logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S")
@@ -75,13 +74,13 @@ class _DefaultHandler(InternalHandler):
 
 
 def is_notebook() -> bool:
-    """Returns whether this process is the kernel of a notebook, as in Jupyter, VS Code and Colab."""
+    """Returns whether this process is a notebook kernel, as in Jupyter, VS Code and Colab."""
     ipython = sys.modules.get("IPython")
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
 def draw_in_notebook() -> Callable[[Sequence[str], bool], None]:
-    """Adds an output to the current cell. Returns a function that replaces its lines, also from another thread."""
+    """Adds an output to the current cell. Returns a function that replaces its lines, even from another thread."""
     from IPython.display import display
 
     output = display({"text/plain": ""}, raw=True, display_id=True)

@@ -1,4 +1,4 @@
-"""Data types: names in settings, and native support by the device."""
+"""Maps setting names to dtypes, and detects native device support."""
 
 import os
 

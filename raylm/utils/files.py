@@ -1,4 +1,4 @@
-"""Atomic writes of small files, the user's cache, and the detection of Git LFS pointers."""
+"""Writes small files atomically, locates the user's cache and detects Git LFS pointers."""
 
 import os
 import uuid
@@ -14,7 +14,7 @@ LFS_START = b"version https://git-lfs."
 
 
 def get_user_cache(kind: str = "models") -> Path:
-    """Returns the folder of this user's cache for one kind of files."""
+    """Returns the user's cache folder for one kind of file."""
     base = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
     return Path(base) / "raylm" / kind
 

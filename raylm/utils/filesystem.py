@@ -1,4 +1,4 @@
-"""Access to files at URLs: object storage through Arrow's file systems, the web through fsspec, and the Hub.
+"""Reads files by URL from object storage (through Arrow), the web (through fsspec) and the Hub.
 
 Credentials come from the environment, never from a URL, because URLs appear in logs and run directories. Keys
 are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
@@ -53,7 +53,7 @@ def check_url(path: str) -> None:
     if has_hidden_part(path):
         raise DataError(
             format_path(path),
-            "has no query, because raylm removes queries (possible signatures) from the URLs that it writes.",
+            "has no query string: raylm strips it from saved URLs because it may contain a signature.",
             "Set the full URL again, for example data.train='https://host/file.jsonl?signature=…'.",
         )
     if ":" in _split_url(path)[0].rpartition("@")[0]:
@@ -142,7 +142,7 @@ def open_object(path: str) -> "RawIOBase | NativeFile":
 
 
 def open_random_access(path: str) -> "BinaryIO | NativeFile":
-    """Opens a file that can be read in any order, as Parquet needs it. Raises OSError and DataError.
+    """Opens a file for random access, which Parquet needs. Raises OSError and DataError.
 
     Web files are first copied to the temporary folder, because not every server supports partial requests.
     """
@@ -211,7 +211,7 @@ def as_os_error() -> Iterator[None]:
 
 
 def describe_io_error(error: BaseException) -> str:
-    """Returns why a file cannot be read, in one line without a full stop.
+    """Returns why a file cannot be read, in one line without a period.
 
     Messages of aiohttp and fsspec that contain the URL are not used, because it may have a signature.
     """

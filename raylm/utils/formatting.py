@@ -28,10 +28,10 @@ def format_value(value: object) -> str:
 
 
 def format_percent(fraction: float) -> str:
-    """Formats a fraction of a training's change: `94 %`, or `89.9 %` just below the limit of 90 %."""
+    """Formats a fraction of the fine-tuning update: `94%`, or `89.9%` when just below the 90% threshold."""
     if 0.895 <= fraction < 0.9:
-        return f"{int(1000 * fraction) / 10} %"
-    return f"{100 * fraction:.0f} %"
+        return f"{int(1000 * fraction) / 10}%"
+    return f"{100 * fraction:.0f}%"
 
 
 def format_gib(num_bytes: float) -> str:

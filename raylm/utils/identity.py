@@ -1,9 +1,9 @@
-"""Fingerprints a function, class or callable object of the user, which may have no file, as in a notebook.
+"""Fingerprints a user's function, class or callable, even if it has no source file, as in a notebook.
 
-The fingerprint covers the instructions of the user's functions and all values that they can reach: defaults, closures,
-global variables and attributes. Installed packages count only by name. A pickle cannot serve as the fingerprint: it
-contains file names, line numbers, random ids of classes, and sets in an order that differs between processes. The cost
-of using instructions and not the source: another minor version of Python gives another fingerprint.
+The fingerprint covers the bytecode of the user's functions and every value they can reach: defaults, closures, globals
+and attributes. Installed packages count only by name. A pickle wouldn't work, because it contains file names, line
+numbers, random class ids and sets whose order varies by process. The drawback of using bytecode is that fingerprints
+differ between Python minor versions.
 """
 
 import copyreg
@@ -25,7 +25,7 @@ _CALL_FLAGS = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS | inspect.CO_COROUTINE
 
 
 def fingerprint_object(value: object) -> str:
-    """Returns 12 hexadecimal digits that are equal for the same code and values in any process, file and line."""
+    """Returns a 12-digit hex hash of the code and values, independent of process, file and line."""
     return _hash(_Describer().describe(value).encode())[:12]
 
 

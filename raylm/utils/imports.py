@@ -1,9 +1,8 @@
-"""Loads the functions and classes of users, such as rewards and callbacks, and sends their objects to workers.
+"""Loads user-defined functions and classes, such as rewards and callbacks, and sends them to workers.
 
-A setting that gets an object in place of `file.py:name` holds an `ObjectName`: a string that carries the pickled
-object. So a configuration takes its objects to every process that it is sent to, and each file that it is written to
-gets only their names. The rejected alternative, a registry of objects next to the configuration, would have to be
-passed to each worker, actor and replica.
+When a setting is given an object instead of `file.py:name`, it holds an `ObjectName`: a string that carries the pickled
+object. Objects thus travel with the config to other processes, while saved configs contain only their names. A separate
+registry would have to be passed to every worker, actor and replica.
 """
 
 import importlib.util
@@ -56,8 +55,8 @@ def load_function(path: str, setting: str = "rollout.rewards") -> Callable[..., 
 
 @dataclass(frozen=True, slots=True)
 class Pickled:
-    """An object of the user on its way to a worker. where: its name in messages. search_path: `sys.path` of the driver,
-    to which the user may have added folders."""
+    """A user's object, pickled for a worker. where: its name in messages. search_path: the driver's `sys.path`, which
+    the user may have extended."""
 
     where: str
     content: bytes = field(repr=False)  # Ray Train logs the arguments of its workers
@@ -77,7 +76,7 @@ class Pickled:
 
 class ObjectName(str):
     """The name and the fingerprint of a function, class or callback, such as `python:__main__.reward@5d41402abc4b`,
-    together with the object as it was when it got the name."""
+    plus a snapshot of the object taken when it was named."""
 
     _pickled: Pickled
     _original: object
@@ -95,13 +94,13 @@ class ObjectName(str):
         return self
 
     def load(self) -> Any:
-        """Returns the object, or a copy in other processes than the user's. There, cloudpickle would replace the
-        methods of the user's classes by copies that no longer see the user's global variables. Raises ConfigError."""
+        """Returns the original object in the user's process, and a copy elsewhere. In the user's process, cloudpickle
+        would replace class methods with copies that no longer see the user's globals. Raises ConfigError."""
         return self._pickled.load() if self._original is None else self._original
 
 
 def name_object(value: object) -> ObjectName:
-    """Pickles and fingerprints an object of the user. Raises ConfigError if it cannot be pickled."""
+    """Pickles and fingerprints a user's object. Raises ConfigError if it can't be pickled."""
     definition = _find_definition(value)
     module = getattr(definition, "__module__", None) or "__main__"
     name = "python:" + re.sub(r"[^\w.<>]", "_", f"{module}.{definition.__qualname__}")
@@ -111,7 +110,7 @@ def name_object(value: object) -> ObjectName:
 
 
 def is_object_name(text: str) -> bool:
-    """Returns whether a text is the name of an object. If it comes from a file, it is no ObjectName."""
+    """Returns whether a string names an object. Names read from a file are plain strings, not ObjectNames."""
     return _OBJECT_NAME.fullmatch(text) is not None
 
 
@@ -171,7 +170,7 @@ def _add_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Call
 
 
 def describe_error(error: BaseException) -> str:
-    """Returns what an error in the code of a user says, and its last line in this code."""
+    """Returns an error's message and the last line of user code in its traceback."""
     frames = traceback.extract_tb(error.__traceback__)
     frame = ([frame for frame in frames if is_user_file(frame.filename)] or frames)[-1]
     text = " ".join(str(error).split())

@@ -1,6 +1,6 @@
 """File locks, so that only one process writes to a run, a sweep or the output of `raylm generate`.
 
-The operating system releases a lock when its process ends, also after SIGKILL, so there are no stale locks.
+The operating system releases a lock when its process ends, even after SIGKILL, so there are no stale locks.
 """
 
 import fcntl
@@ -24,7 +24,7 @@ _OPEN_FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
 
 
 def lock_file(path: Path, *, wait_s: float = 0.0) -> IO[str]:
-    """Locks a file and writes the id of this process into it. Creates the file and its folder if necessary.
+    """Locks a file and writes this process's id to it, creating the file and its folder if needed.
 
     Returns the open file; closing it releases the lock. wait_s: maximum time to wait for another process. Raises
     RunDirError if another process holds the lock, or if the file is a link or cannot be written.
@@ -79,7 +79,7 @@ def is_locked(path: Path) -> bool:
 def work_folder(target: Path, before_removal: Callable[[Path], None] = lambda folder: None) -> Iterator[Path]:
     """Yields a new hidden folder next to `target` for incomplete files, and removes it at the end.
 
-    First removes those of killed processes on any node: their locks are free. before_removal: called with each folder.
+    First removes unlocked folders left by killed processes on any node. before_removal: called with each folder.
     """
     for leftover in target.parent.glob(f".{glob.escape(target.name)}.*/lock"):
         if not is_locked(leftover):

@@ -1,7 +1,7 @@
-"""Ray's placement options, their translation for Ray, and whether processes fit on the nodes that they select.
+"""Translates placement options for Ray, and checks that processes fit on the selected nodes.
 
-Ray waits forever for a process that fits nowhere. So each command describes its processes as demands, and compares them
-with the nodes before it starts any. The comparison uses the total resources of the nodes, not the free ones.
+Ray waits forever for a process it can't schedule, so each command checks its demands before starting anything. The
+check uses each node's total resources, not what's currently free.
 """
 
 import logging
@@ -55,7 +55,7 @@ class Placement:
     """Where processes may run.
 
     resources: custom resources of each process.
-    strategy: of the placement group, if the processes have one.
+    strategy: the placement group strategy, if any.
     """
 
     accelerator_type: str | None = None
@@ -121,11 +121,11 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """Equal processes that must run at the same time.
+    """Identical processes that must run at the same time.
 
     noun: what one process is, such as `worker`.
     resources: CPUs and GPUs of each process, by Ray's names.
-    where, remedy: of the error if they do not fit.
+    where, remedy: used in the error if they don't fit.
     group_size: number of processes in each placement group.
     """
 
@@ -144,7 +144,7 @@ class Demand:
 
 
 def list_nodes() -> list[Node]:
-    """Returns the living nodes of the connected cluster."""
+    """Returns the connected cluster's live nodes."""
     import ray
 
     return [Node(node["Resources"], node["Labels"], node["NodeID"]) for node in ray.nodes() if node["Alive"]]
@@ -161,8 +161,8 @@ def sum_resource(nodes: Iterable[Node], name: str) -> float:
 
 
 def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, setting: str) -> bool:
-    """Returns whether processes use GPUs if the user has not decided: if they have an `accelerator_type`, or if a
-    matching node has any GPU. So too few GPUs never mean CPUs. Logs a warning if the user may expect GPUs.
+    """Returns whether processes default to GPUs: they do if they have an `accelerator_type` or any matching node has a
+    GPU. A GPU shortage never causes a CPU fallback. Warns if the user is likely to expect GPUs.
 
     noun: what one process is. setting: what to set to ask for GPUs.
     """
@@ -172,7 +172,7 @@ def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, s
         return True
     if can_grow(nodes) or (selected and sum_resource(nodes, "GPU")):
         logger.warning(
-            "%s no GPU now, so the %ss run on CPUs. To ask for GPUs, set %s.", placement.describe_owner(), noun, setting
+            "%s no GPU now, so the %ss run on CPUs. To request GPUs, set %s.", placement.describe_owner(), noun, setting
         )
     return False
 
@@ -180,13 +180,13 @@ def should_use_gpus(placement: Placement, nodes: Sequence[Node], *, noun: str, s
 def plan_replica_gpus(
     placement: Placement, nodes: Sequence[Node], *, noun: str, count: int, cpus: float, gpus: int
 ) -> bool:
-    """Returns whether the copies of a model for inference use GPUs. Raises ClusterError if they do not fit.
+    """Returns whether inference replicas use GPUs. Raises ClusterError if they don't fit.
 
-    noun: what one copy is. cpus, gpus: of each copy; the GPUs count only if they are used.
+    noun: what to call a replica in messages. cpus, gpus: per replica; GPUs count only if they're used.
     """
     use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="accelerator_type")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}
-    remedy = "Lower num_replicas or the size of a replica, or select other nodes."
+    remedy = "Lower num_replicas or the replica size, or select other nodes."
     raise_or_wait(find_shortage([Demand(noun, count, resources, placement, "num_replicas", remedy)], nodes), nodes)
     if use_gpu:  # other programs may use them, and Ray waits silently
         logger.info("waiting for %s with %s each", format_count(count, noun), format_count(gpus, "GPU"))
@@ -208,8 +208,8 @@ def find_shortage(demands: Sequence[Demand], nodes: Sequence[Node]) -> ClusterEr
 
 
 def raise_or_wait(shortage: ClusterError | None, nodes: Sequence[Node]) -> None:
-    """Raises the error, if there is one. On a cluster that can grow, logs it instead: the request of the caller then
-    makes the autoscaler start nodes."""
+    """Raises the error, if any. On an autoscaling cluster, logs it instead, since the caller's request will add
+    nodes."""
     if shortage is None:
         return
     if not can_grow(nodes):
@@ -248,7 +248,7 @@ def _compare_slots(demand: Demand, nodes: set[Node]) -> ClusterError | None:
     sizes = Counter(
         describe_resources({name: node.resources.get(name, 0) for name in demand.per_process}) for node in nodes
     )
-    problem = f"there is no space for {needed}: {placement.describe_owner()} {_join_node_counts(sizes)}."
+    problem = f"there is no room for {needed}: {placement.describe_owner()} {_join_node_counts(sizes)}."
     return ClusterError(demand.where, problem, demand.remedy)
 
 

@@ -1,4 +1,4 @@
-"""All uses of Ray's private interfaces, each with its reason. They work on every supported Ray version.
+"""Wraps every private Ray API that raylm uses, each with its reason. Works on all supported Ray versions.
 
 Read this file when Ray is upgraded. tests/test_private_interfaces.py fails if another file uses a private part of Ray.
 Ray is imported in the functions, so importing this module takes no time.
@@ -70,8 +70,8 @@ def has_started_ray() -> bool:
 
 @contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
-    """Restores the handler of SIGTERM after `ray.init` has connected. If there was none, Ray's Python handler stays,
-    which exits. Starts a local Ray outside this process group, to which `timeout`, Slurm and shells send SIGTERM.
+    """Restores the SIGTERM handler after `ray.init` connects. If there was none, keeps Ray's Python handler, which
+    exits. Starts local Ray outside this process group, because `timeout`, Slurm and shells signal the whole group.
 
     While it connects, Ray's core installs a handler that prints a stack trace and aborts
     (RayLog::InstallFailureSignalHandler). SIGTERM is blocked until the previous handler is restored. It is not blocked
@@ -142,8 +142,8 @@ def fetch_session_name(dashboard_url: str) -> str:
 
 
 def remove_placement_group_by_id(group_id: str) -> None:
-    """Removes a placement group unless it is already removed. The public API finds groups only by name, and those of
-    Ray Train have none. group_id: hexadecimal."""
+    """Removes a placement group if it still exists. The public API only finds groups by name, and Ray Train's are
+    unnamed. group_id: hexadecimal."""
     from ray._raylet import PlacementGroupID
     from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 
@@ -153,7 +153,7 @@ def remove_placement_group_by_id(group_id: str) -> None:
 
 
 def read_from_cluster(key: bytes) -> bytes | None:
-    """Returns a value of `write_to_cluster`, or None if there is none."""
+    """Returns a value stored by `write_to_cluster`, or None."""
     from ray.experimental.internal_kv import _internal_kv_get
 
     return _internal_kv_get(key, namespace=b"raylm")
@@ -182,7 +182,7 @@ def matches_labels(labels: Mapping[str, str], selector: Mapping[str, str]) -> bo
 
 
 def detect_gpu_type() -> str | None:
-    """Returns the `accelerator_type` that Ray would detect on this machine. Ray has it only after its start."""
+    """Returns the `accelerator_type` that Ray would detect on this machine. Ray only reports it after startup."""
     from ray._private.accelerators import get_accelerator_manager_for_resource
 
     manager = get_accelerator_manager_for_resource("GPU")
@@ -211,8 +211,7 @@ def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
 
 
 def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], int]) -> None:
-    """Makes an elastic trainer call `limit` with the numbers of workers that it would start and has, and use the
-    result.
+    """Makes an elastic trainer pass its proposed and current worker counts to `limit`, and use the result.
 
     Ray Train counts the workers that fit on all nodes, whatever the label selector and the placement strategy are. It
     would then wait forever for workers that it cannot place.
@@ -287,8 +286,8 @@ def make_torch_config(backend: str, prepare_workers: Callable[[Callable[..., lis
 
 
 def is_preempted() -> bool:
-    """Returns in a worker whether a node of its run will be preempted. The public `ray.train.get_preemption_info` would
-    add a barrier of all workers to every step."""
+    """Returns whether a node in this worker's run is about to be preempted. The public `ray.train.get_preemption_info`
+    would add a barrier to every step."""
     from ray.train.v2._internal.execution.context import get_train_context
 
     return get_train_context().preemption_context.preemption_info is not None
@@ -349,7 +348,7 @@ def read_tune_arguments(instance: object) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class DeploymentTarget:
-    """What Serve starts the replicas of a deployment with.
+    """The settings Serve uses to start a deployment's replicas.
 
     init_kwargs: arguments of the constructor.
     env_vars: variables of the replicas' runtime environment.
@@ -396,14 +395,14 @@ def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
 
 
 def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deployment":
-    """Returns a deployment with other options, which may include `version`. Serve accepts that only from itself, and
-    without it would replace all replicas in each upgrade."""
+    """Returns a deployment with new options, which may include `version`. That option is internal to Serve, but without
+    it every upgrade would replace all replicas."""
     return deployment.options(**options, _internal=True)
 
 
 def is_serve_running() -> bool:
-    """Returns whether Serve runs on the connected cluster. After this call, `serve.status` no longer asks a Serve that
-    another program has shut down."""
+    """Returns whether Serve is running on the connected cluster. Also keeps `serve.status` from querying an instance
+    that another program has shut down."""
     return _find_serve_client() is not None
 
 

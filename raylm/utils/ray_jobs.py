@@ -1,4 +1,4 @@
-"""What differs in a Ray job (`ray job submit`): its working directory is temporary, and a stop has a time limit.
+"""Support for running under `ray job submit`, where the working directory is temporary and shutdown has a deadline.
 
 Ray unpacks `--working-dir` into a folder whose name is a hash of all files, and deletes it after the job. Workers need
 absolute paths into this folder. Records that outlast the job get paths relative to it instead, which are valid in the
@@ -60,14 +60,14 @@ def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = F
     """Raises RunDirError if Ray would delete an output with the working directory of a job.
 
     setting: its name in the message.
-    is_default: whether the user has not asked for these files, as those of an evaluation. Then it only warns.
+    is_default: whether the files are written by default, like evaluation results. If so, it only warns.
     """
     path = os.path.abspath(Path(output).expanduser())
     if "://" in str(output) or not is_in_job_folder(path):
         return
     error = RunDirError(
         setting,
-        f"{make_job_paths_relative(path)} is in the temporary folder of a Ray job, which deletes it.",
+        f"{make_job_paths_relative(path)} is in a Ray job's temporary folder and would be deleted with it.",
         "Use an absolute path on shared storage.",
     )
     if not is_default:
@@ -76,15 +76,15 @@ def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = F
 
 
 def check_shared_folder(folder: str, setting: str, remedy: str = "Use an absolute path on shared storage.") -> None:
-    """Raises RunDirError if a folder that the workers of a job write to is relative or temporary. Without
-    `--working-dir`, too, the folder of a job is on one node."""
+    """Raises RunDirError if a job's workers would write to a relative or temporary folder. Even without
+    `--working-dir`, a job's folder exists on only one node."""
     if is_ray_job() and not Path(folder).expanduser().is_absolute():
         raise RunDirError(setting, f"{folder} is a relative path, but a Ray job runs in a temporary folder.", remedy)
     check_outlasts_job(folder, setting)
 
 
 def warn_about_job_files(paths: Iterable[str]) -> None:
-    """Warns about the relative ones among the paths of a run. Another folder can have other files of these names."""
+    """Warns about a run's relative paths, which may refer to different files in another working directory."""
     for path in paths:
         if "://" not in path and not os.path.isabs(path):
-            logger.warning("The run has read %s from the folder of its Ray job. Using %s.", path, os.path.abspath(path))
+            logger.warning("The run read %s from its Ray job's folder. Using %s.", path, os.path.abspath(path))

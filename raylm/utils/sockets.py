@@ -1,4 +1,4 @@
-"""Sockets of servers, and short paths for Unix sockets in the user's temporary folder.
+"""Binds server sockets, and shortens Unix socket paths in the user's temporary folder.
 
 A socket's path is limited to ~100 bytes, and TMPDIR is often long on clusters. The limit applies to the path as it is
 written, so a symbolic link is enough. Another folder would also move Ray's logs and spilled objects to another disk.
@@ -34,7 +34,7 @@ def bind_port(host: str, port: int) -> socket.socket:
 
 
 def shorten_for_socket(folder: str, socket_name: str) -> str:
-    """Returns an absolute path of a folder that is short enough for a socket in it: its own, or that of a link.
+    """Returns an absolute path to the folder that's short enough for a socket, using a symlink if needed.
 
     socket_name: the longest path of a socket, relative to the folder. Raises ConfigError if no link can be created.
     """

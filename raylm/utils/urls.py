@@ -1,4 +1,4 @@
-"""Tells URLs from local paths, and removes their secrets before they are written to files, reports and trackers.
+"""Distinguishes URLs from local paths, and redacts their secrets before they reach files, reports or trackers.
 
 The part after `?` can be the signature of a presigned URL, and the part before `@` a password. Both are replaced by
 `REMOVED`. A configuration that is read from such a file then fails with a request for the full URL. Sweeps reject
@@ -18,9 +18,9 @@ from raylm.errors import ConfigError
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Names of hosts that only this machine can reach."""
 ALL_INTERFACES = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-"""Hosts with which a server listens on all addresses -> the loopback address among them."""
+"""Wildcard listening address -> the matching loopback address."""
 HUB_TIMEOUT_S = 10
-"""Time limit of a request for facts about a model or dataset of the Hugging Face hub."""
+"""Timeout for model and dataset metadata requests to the Hugging Face Hub."""
 _HIDDEN = "REMOVED"
 _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+.-]*)://((?P<user>[^/?#]*)@)?(?P<location>[^?]*)(?P<query>[?].*)?",

@@ -1,1 +1,1 @@
-"""Commands on the weights of a model: LoRA merging, quantization, GGUF, hub uploads and new tokens."""
+"""Commands that work on model weights: LoRA merging, quantization, GGUF export, Hub uploads and new tokens."""

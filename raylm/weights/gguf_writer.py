@@ -1,7 +1,7 @@
-"""Writes models as GGUF files, for llama.cpp, Ollama and LM Studio.
+"""Writes models as GGUF files for llama.cpp, Ollama and LM Studio.
 
-Keys and tensors are those that llama.cpp reads (src/llama-model.cpp). Tensors are read and written one at a time, so
-the memory does not depend on the size of the model.
+Keys and tensors follow llama.cpp's src/llama-model.cpp. Tensors are streamed one at a time, so memory use doesn't grow
+with model size.
 """
 
 import math
@@ -32,23 +32,22 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
 GGUF_TYPES = ("f32", "f16", "bf16", "q8_0", "q4_0")
-"""Data types of matrices, by llama.cpp's names."""
+"""Matrix data types, using llama.cpp's names."""
 _OUTPUT_KEY = "lm_head.weight"
 
 
 class Architecture(NamedTuple):
-    """Properties of an architecture of llama.cpp."""
+    """Properties of a llama.cpp architecture."""
 
     name: str
     swaps_halves: bool = False
-    """Whether it rotates neighboring dimensions of queries and keys, where transformers rotates the halves of a
-    head."""
+    """Whether it rotates adjacent query and key dimensions, whereas Transformers rotates a head's two halves."""
     norm_offset: float = 0.0
-    """Number that transformers adds to the weights of norms in each forward pass."""
+    """Offset that Transformers adds to norm weights in each forward pass."""
     has_windows: bool = False
     """Whether it supports the model's sliding window."""
     activation: str = "silu"
-    """Activation function of the feed-forward layers, by transformers' name."""
+    """Activation function of the feed-forward layers, by Transformers' name."""
 
 
 _GELU = "gelu_pytorch_tanh"
@@ -80,7 +79,7 @@ class GgufTensor(NamedTuple):
 def write_gguf(folder: Path, file: Path, gguf_type: str) -> float | None:
     """Writes the model in a folder to a new GGUF file. gguf_type: one of GGUF_TYPES. Vectors are stored in fp32.
 
-    Returns the fraction of the training's change that the weights in the file keep, or None if it is unknown. Raises
+    Returns the fraction of the fine-tuning update that the weights in the file keep, or None if it is unknown. Raises
     ModelError if the model is not supported, or the file exists or cannot be written.
     """
     check_gguf_target(file, gguf_type)
@@ -163,7 +162,7 @@ def _find_architecture(config: "PreTrainedConfig", name: str) -> Architecture:
         raise NeedsConverterError(name, f"is a {model_class}, which raylm can't write as GGUF.")
     activation = getattr(config, "hidden_activation", None) or config.hidden_act
     if activation != architecture.activation:
-        problem = f"has the activation function {activation}, but llama.cpp computes {architecture.activation}."
+        problem = f"uses the activation function {activation}, but llama.cpp uses {architecture.activation}."
         raise ModelError(name, problem, "Use the folder with vLLM.")
     return architecture
 
@@ -174,7 +173,7 @@ def _quantize_tensor(weights: "np.ndarray", storage: "GGMLQuantizationType", fol
     import numpy as np
 
     if not np.isfinite(weights).all():
-        raise ModelError(str(folder), "has weights that are not finite.", "Export another checkpoint.")
+        raise ModelError(str(folder), "has NaN or infinite weights.", "Export another checkpoint.")
     with np.errstate(over="ignore"):
         converted = gguf.quants.quantize(weights, storage)
     if converted.dtype == np.float16 and not np.isfinite(converted).all():
@@ -188,18 +187,18 @@ def _read_end_token_ids(folder: Path) -> list[int]:
 
 
 def check_gguf_architecture(config: ModelConfig) -> None:
-    """Raises ModelError if llama.cpp has no architecture that computes the same as a model. Reads no weights."""
+    """Raises ModelError if llama.cpp has no equivalent architecture. Reads no weights."""
     _find_architecture(load_model_config(config), config.path)
 
 
 def check_gguf_target(file: Path, gguf_type: str) -> None:
-    """Raises ModelError if the file exists, or its folder or the type does not, and RunDirError if it would be
-    deleted with a Ray job."""
+    """Raises ModelError if the file exists, its folder is missing or the type is unknown. Raises RunDirError if the
+    file would be deleted with a Ray job."""
     check_outlasts_job(file, "output")
     if gguf_type not in GGUF_TYPES:
-        raise ModelError(f"type={gguf_type}", "is not a type of GGUF exports.", suggest_name(gguf_type, GGUF_TYPES))
+        raise ModelError(f"type={gguf_type}", "is not a supported GGUF type.", suggest_name(gguf_type, GGUF_TYPES))
     if file.exists():
-        raise ModelError(str(file), "exists.", "Delete it, or choose another name.")
+        raise ModelError(str(file), "already exists.", "Delete it, or choose another name.")
     if not file.parent.is_dir():
         raise ModelError(str(file.parent), "is not a folder.", "Create it, or choose another name.")
 
@@ -270,7 +269,7 @@ def _write_rope(
 def _list_tensors(
     folder: Path, config: "PreTrainedConfig", architecture: Architecture, gguf_type: str, files: ExitStack
 ) -> dict[str, GgufTensor]:
-    """Returns the tensors of the file by name, without those that transformers ignores, because llama.cpp would refuse
+    """Returns the tensors of the file by name, without those that Transformers ignores, because llama.cpp would refuse
     them. Raises ModelError for weights that the architecture does not have."""
     import torch
     from safetensors import safe_open
@@ -302,7 +301,7 @@ def _list_tensors(
 
 
 def _has_own_output_layer(folder: Path) -> bool:
-    """Returns whether the files have an output layer that is no copy of the embedding. transformers then uses it, even
+    """Returns whether the files have an output layer that is no copy of the embedding. Transformers then uses it, even
     if the configuration ties them."""
     stored = read_headers(list_weight_files(folder))
     output = stored.get(_OUTPUT_KEY)
@@ -311,7 +310,7 @@ def _has_own_output_layer(folder: Path) -> bool:
 
 
 def _get_tensor_name_map(config: "PreTrainedConfig", architecture: Architecture) -> "TensorNameMap":
-    """Returns gguf's table from the names of weights in transformers to those in a file."""
+    """Returns gguf's table from the names of weights in Transformers to those in a file."""
     import gguf
 
     (number,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name]

@@ -1,4 +1,4 @@
-"""`raylm export --push`: uploads a model to the Hugging Face hub."""
+"""`raylm export --push`: uploads a model to the Hugging Face Hub."""
 
 import logging
 
@@ -11,7 +11,7 @@ logger = logging.getLogger(__name__)
 
 
 def upload_model(model: str, repository: str) -> str:
-    """Uploads the files of a model to a repository, which is private if it is new. Returns its URL.
+    """Uploads a model to a repository and returns its URL. New repositories are private.
 
     Implements `raylm.push_to_hub`. Raises RaylmError.
     """
@@ -21,7 +21,7 @@ def upload_model(model: str, repository: str) -> str:
     api = HfApi()
     try:
         if api.repo_exists(repository):
-            logger.info("%s exists: its weights are replaced in a new commit", repository)
+            logger.info("%s already exists: replacing its weights in a new commit", repository)
         url = api.create_repo(repository, private=True, exist_ok=True)
         paths = [*list_model_files(folder), *list_code_files(folder)]
         api.upload_folder(
@@ -31,7 +31,7 @@ def upload_model(model: str, repository: str) -> str:
             delete_patterns=["*.safetensors", "*.safetensors.index.json", PROBE_FILE],  # of another model
             commit_message="Model trained with raylm",
         )
-    except Exception as error:  # the errors of the hub and of its HTTP client have no common class
+    except Exception as error:  # the errors of the Hub and of its HTTP client have no common class
         remedy = "Check the name and the network, and log in with `hf auth login` or set HF_TOKEN."
         raise ModelError(repository, f"cannot upload the model: {first_line(error)}", remedy) from None
     return str(url)

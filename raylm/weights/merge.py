@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 class MergeResult(ReadableResult):
     """The merged model.
 
-    logit_difference: largest difference between the logits of the written files and those of base model and adapter.
+    logit_difference: largest logit difference between the saved model and the base model with its adapter.
     dtype: bf16, fp16 or fp32.
     kept_ratio: fraction of the adapter's change that the files keep, from 0 to 1. None if it changes nothing.
 
@@ -54,13 +54,13 @@ class MergeResult(ReadableResult):
 
 
 def run_merge(location: str | Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
-    """Merges an adapter and writes the model, with the tokenizer of the adapter if it has one.
+    """Merges an adapter and saves the model, using the adapter's tokenizer if it has one.
 
     location: the adapter's folder or URI.
-    base: the base model. Default: the model that the adapter names. That model is loaded in the adapter's `revision`.
+    base: the base model. Default: the model that the adapter names. That model is loaded at the adapter's `revision`.
     dtype: as `export.dtype`.
 
-    Raises RaylmError, also if the logits of the merged model differ from those of base model and adapter.
+    Raises RaylmError, including when merging changes the logits.
     """
     check_output_folder(output)
     load_config(ExportConfig, {"dtype": dtype})
@@ -68,13 +68,13 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     peft_config = read_peft_config(adapter)
     base = base or peft_config.base_model_name_or_path
     if not base:
-        raise ModelError(str(adapter), "does not name its base model.", "Name it with --base.")
+        raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     check_not_merged(os.fspath(location), base)
     revision = peft_config.revision if base == peft_config.base_model_name_or_path else None
     base_config = ModelConfig(path=base, revision=revision, attention="eager")  # the prompts of the probe are padded
     if getattr(load_model_config(base_config), "quantization_config", None) is not None:
         raise ModelError(
-            base, "is quantized, so an adapter cannot be merged into it.", "Name the original model with --base."
+            base, "is quantized, so an adapter cannot be merged into it.", "Pass the original model with --base."
         )
     has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
     tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base), revision=revision)
@@ -122,7 +122,7 @@ def _measure_adapter(
     if saved:
         if compare_with_files(saved, trained, saved.trained, is_fp32=True).verdict == "yes":
             return replace(saved, written=[], kept_ratio=None)
-        message = "%s gives other log-probabilities with this base than in its training, by %.2g nats per token."
+        message = "%s: with this base model, its log-probabilities differ from training by %.2g nats per token."
         logger.warning(
             f"{message} Was it trained on another model?", folder, compute_rms_distance(trained, saved.trained)
         )

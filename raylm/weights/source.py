@@ -1,4 +1,4 @@
-"""Finds the model folder that `raylm export` converts or uploads: of a run, a sweep, a local model or a hub model."""
+"""Resolves a run, sweep, local model or Hub model to the folder that `raylm export` converts or uploads."""
 
 import logging
 import shlex
@@ -33,7 +33,7 @@ def resolve_dequantized_folder(model: str, check: Callable[[ModelConfig], None])
 
 
 def resolve_source_folder(model: str) -> Path:
-    """Returns the folder of a run's exported model, or of another model. Downloads hub models. Raises RaylmError.
+    """Returns the folder of a run's exported model, or of another model. Downloads Hub models. Raises RaylmError.
 
     If the run has a newer checkpoint than its exported model, that is exported first.
     """
@@ -48,7 +48,7 @@ def export_if_outdated(model: str, *, trust_remote_code: bool = False) -> None:
     if newest and (not exported.is_file() or read_modified_time(exported) < read_modified_time(newest / META_FILE)):
         from raylm.training.export import export_run
 
-        logger.info("exporting the model of %s", store)
+        logger.info("exporting the model from %s", store)
         with open_existing_run(model) as run:
             export_run(run, trust_remote_code=trust_remote_code)
 
@@ -65,7 +65,7 @@ def _locate_source(model: str) -> ModelLocation:
     export_if_outdated(model)
     location = locate_model(find_exported_model(model))
     if location.kind == "gguf":
-        raise ModelError(model, "is a GGUF file already.", "Use the folder of the model.")
+        raise ModelError(model, "is already a GGUF file.", "Use the model folder.")
     if is_adapter(location.path):
         raise ModelError(model, "is an adapter.", _suggest_merge(location.path))
     return location

@@ -74,7 +74,7 @@ def test_a_name_is_the_model_of_that_name_before_an_adapter_of_it(wanted: str | 
 
 
 def test_what_a_server_says_instead_of_its_models_is_an_error_of_one_line() -> None:
-    with listing(status=503) as url, pytest.raises(ServingError, match=r"does not list its models: .*starting"):
+    with listing(status=503) as url, pytest.raises(ServingError, match=r"could not list its models: .*starting"):
         connect_to_server(url, None, None)
     with listing("support") as url, pytest.raises(ServingError, match="does not serve other"):
         connect_to_server(url, None, "other")

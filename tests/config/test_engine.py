@@ -103,7 +103,7 @@ def test_a_model_that_cannot_be_checked_for_pickle_files_gets_a_warning(
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{free_port()}")
     check_hub_weights("org/old", {})
     reason = "OfflineModeIsEnabled" if is_offline_mode else "ConnectError"
-    assert f"org/old: the hub does not list its files ({reason})" in caplog.text
+    assert f"org/old: the Hub did not list its files ({reason})" in caplog.text
     monkeypatch.setattr(HfApi, "model_info", lambda *_, **__: ModelInfo(id="org/old"))
     check_hub_weights("org/old", {})
     assert "(its response has no files)" in caplog.text

@@ -131,7 +131,7 @@ def test_a_head_of_another_width_is_refused(tmp_path: Path, target: Path) -> Non
 
 def test_multi_token_prediction_needs_layers_for_it(tmp_path: Path, target: Path) -> None:
     section = SpeculationConfig(method="mtp")
-    with pytest.raises(ModelError, match="needs a model with layers for multi-token prediction"):
+    with pytest.raises(ModelError, match="needs a model with multi-token prediction layers"):
         settings_of(section, target)
     build_tiny_model(tmp_path / "t")
     edit(tmp_path / "t" / "config.json", num_nextn_predict_layers=1)
@@ -178,8 +178,13 @@ def test_on_a_cpu_the_worker_extension_is_set_unless_the_user_sets_another(
 @pytest.mark.parametrize(
     ("section", "engine", "use_gpu", "said"),
     [
-        (NGRAM, GIVEN, True, "engine.speculative_config: excludes speculation"),
-        (NGRAM, {"worker_extension_cls": "a.B"}, True, "engine.worker_extension_cls: excludes speculation"),
+        (NGRAM, GIVEN, True, "engine.speculative_config: cannot be combined with speculation"),
+        (
+            NGRAM,
+            {"worker_extension_cls": "a.B"},
+            True,
+            "engine.worker_extension_cls: cannot be combined with speculation",
+        ),
         (None, {**GIVEN, "worker_extension_cls": "a.B"}, False, "needs on a CPU"),
     ],
 )

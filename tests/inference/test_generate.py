@@ -161,8 +161,8 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
         ({"n": 2, "turns": "all"}, ConfigError, "can't be combined with n=2"),
         ({"structured_outputs": {"jsn": {}}}, ConfigError, "structured_outputs needs one of"),
         ({"data": str(tmp_path / "absent.jsonl")}, DataError, "no such file or folder. Check the data setting"),
-        ({"max_tokens": 128}, ConfigError, "128 leaves no space for a prompt: .* can have 128 tokens"),
-        ({"max_tokens": 256, "max_model_len": None}, ConfigError, "256 leaves no space for a prompt"),
+        ({"max_tokens": 128}, ConfigError, "128 leaves no room for a prompt: .* is limited to 128 tokens"),
+        ({"max_tokens": 256, "max_model_len": None}, ConfigError, "256 leaves no room for a prompt"),
         ({"max_model_len": 257}, ConfigError, "257 is above the model's limit of 256 tokens"),
     ):
         with pytest.raises(error, match=said):

@@ -155,7 +155,7 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
     [
         ({"data.train": "absent.json"}, DataError, "there is no such file or folder"),
         ({"model.path": "./absent"}, ModelError, "there is no such file or folder"),
-        ({"data.max_seq_len": 512}, ModelError, "512 is above the maximum context"),
+        ({"data.max_seq_len": 512}, ModelError, "512 exceeds the maximum context"),
         ({"cluster.num_workers": 2, "cluster.cpus_per_worker": 9}, ClusterError, "need 18 CPUs, but the cluster has 6"),
         ({"cluster.use_gpu": True}, ClusterError, "1 worker needs 1 GPU, but the cluster has 0"),
         ({"training.method": "lora", "lora.target_modules": ["W_pack"]}, ModelError, "match no linear module"),

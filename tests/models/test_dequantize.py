@@ -105,7 +105,7 @@ def test_4_bit_weights_match_bitsandbytes(
     assert resolve_engine_folder(str(model)) == str(convert(model))
     for missing in tensors:
         others = {key: tensor for key, tensor in tensors.items() if key != missing}
-        with pytest.raises(ModelError, match="unknown variant"):
+        with pytest.raises(ModelError, match="unknown quantization variant"):
             convert(write_files(tmp_path / missing, others, {"load_in_4bit": True}))
 
 
@@ -176,11 +176,16 @@ def test_joined_experts_have_their_own_scales(scales: Tensor, first: list[list[f
     ("tensors", "quantization", "keys", "message"),
     [
         ({"a.weight": CODES}, FP8, {}, "a.weight is torch.float8_e4m3fn"),
-        ({"a.weight": CODES, "a.weight_scale_inv": SCALES[:1]}, FP8, {}, "unknown variant"),
-        ({"a.weight": CODES, "a.weight_scale_inv": SCALES}, {"quant_method": "fp8"}, {}, "unknown variant"),
+        ({"a.weight": CODES, "a.weight_scale_inv": SCALES[:1]}, FP8, {}, "unknown quantization variant"),
+        (
+            {"a.weight": CODES, "a.weight_scale_inv": SCALES},
+            {"quant_method": "fp8"},
+            {},
+            "unknown quantization variant",
+        ),
         ({"a.weight": CODES.view(torch.int8), "a.scale": SCALES}, FP8, {}, "a.weight is torch.int8"),
         ({"a.weight": CODES.bfloat16(), "a.weight_scale_inv": SCALES}, FP8, {}, "a.weight_scale_inv is"),
-        ({"a.weight": CODES, "a.scale": SCALES}, FP8, {"expert_dtype": "fp4"}, "experts in 4 bits"),
+        ({"a.weight": CODES, "a.scale": SCALES}, FP8, {"expert_dtype": "fp4"}, "4-bit experts"),
         (BLOCKS, {"quant_method": "mxfp4"}, {"model_type": "llama"}, "only for gpt-oss"),
         (BLOCKS | {"a_scales": SCALES}, {"quant_method": "mxfp4"}, {"model_type": "gpt_oss"}, "a_blocks is"),
     ],

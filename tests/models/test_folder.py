@@ -53,7 +53,7 @@ def test_a_run_without_an_exported_model_names_the_command(tmp_path: Path) -> No
     with pytest.raises(ModelError, match=f"raylm adapter merge {tmp_path}/adapter "):
         locate_model(str(tmp_path))
     (tmp_path / "checkpoints").mkdir()
-    with pytest.raises(ModelError, match=f"Export the model of this run: raylm export {tmp_path}$"):
+    with pytest.raises(ModelError, match=f"Export this run's model: raylm export {tmp_path}$"):
         locate_model(str(tmp_path))
 
 

@@ -59,7 +59,7 @@ def test_each_pre_tokenizer_splits_as_llama_cpp_does(name: str, parts: list[str]
 
 @pytest.mark.parametrize(
     ("settings", "problem"),
-    [({"pre": "new-bpe"}, "has the unknown pre-tokenizer 'new-bpe'"), ({}, "does not name its pre-tokenizer")],
+    [({"pre": "new-bpe"}, "has an unknown pre-tokenizer 'new-bpe'"), ({}, "does not name its pre-tokenizer")],
 )
 def test_without_a_known_pre_tokenizer_nothing_is_converted(
     settings: dict[str, str], problem: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

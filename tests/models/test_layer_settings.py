@@ -79,5 +79,5 @@ def test_sequence_parallelism_checks_the_heads_of_each_layer() -> None:
 
 def test_scaled_positions_are_refused(published: Published) -> None:
     config = ModelConfig(path=str(published("gemma4_e")), rope=RopeConfig(type="ntk", factor=2))
-    with pytest.raises(ModelError, match="different rotary positions for each kind of layer"):
+    with pytest.raises(ModelError, match="different rotary embeddings for each layer type"):
         load_model_config(config)

@@ -80,7 +80,7 @@ def test_the_context_is_longer_by_the_factor(tiny_model_dir: Path, tmp_path: Pat
     config = load_model_config(section)
     assert get_max_positions(config) == ORIGINAL * FACTOR
     check_max_seq_len(section, config, 1024)
-    with pytest.raises(ModelError, match="above the maximum context"):
+    with pytest.raises(ModelError, match="exceeds the maximum context"):
         check_max_seq_len(section, config, 1025)
     load_model(section, torch.device("cpu")).save_pretrained(tmp_path)
     assert get_max_positions(load_model_config(ModelConfig(path=str(tmp_path)))) == ORIGINAL * FACTOR
@@ -116,7 +116,7 @@ def test_a_scaling_of_the_models_own_is_kept_unless_another_is_asked_for(tiny_mo
 @pytest.mark.parametrize("before", ["linear", "yarn", "llama3"])
 def test_a_factor_that_shortens_the_context_is_refused(tiny_model_dir: Path, before: str, kind: Any) -> None:
     config = load_model_config(_section(tiny_model_dir, before))
-    with pytest.raises(ModelError, match=r"256 positions .* are 512, fewer than the 1024 .* Set a factor of 4 or more"):
+    with pytest.raises(ModelError, match=r"256 positions is 512, fewer than the 1024 .* Set a factor of 4 or more"):
         scale_rope(config, RopeConfig(type=kind, factor=2), "m")
 
 
@@ -124,9 +124,9 @@ def test_models_that_cannot_be_scaled_are_refused() -> None:
     from transformers import Gemma3TextConfig, GPT2Config
 
     section = RopeConfig(type="linear", factor=2)
-    with pytest.raises(ModelError, match="has no rotary positions"):
+    with pytest.raises(ModelError, match="has no rotary embeddings"):
         scale_rope(GPT2Config(), section, "m")
-    with pytest.raises(ModelError, match="for each kind of layer"):
+    with pytest.raises(ModelError, match="for each layer type"):
         scale_rope(Gemma3TextConfig(), section, "m")
 
 

@@ -132,7 +132,7 @@ def test_rows_that_a_model_has_to_spare_are_used_first(tmp_path: Path) -> None:
         (
             {"corpus": "CORPUS", "size": 3, "min_frequency": 10**6},
             DataError,
-            "has only 0 possible tokens that would save at least",
+            "has only 0 candidate tokens that would save at least",
         ),
         ({"special": ["<|a|>"], "model": "./absent"}, ModelError, "there is no such file or folder"),
         ({"special": ["<|a|>"], "output": "OCCUPIED"}, ModelError, "exists and is not an empty folder"),

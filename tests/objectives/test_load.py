@@ -88,7 +88,7 @@ def distill(model: Path, teacher: Path | str, run_dir: Path, *settings: str) -> 
 @pytest.mark.parametrize(
     ("entries", "message"),
     [
-        ({"max_position_embeddings": 32}, r"64 is above the maximum context of .*other, 32 tokens"),
+        ({"max_position_embeddings": 32}, r"64 exceeds the maximum context of .*other, 32 tokens"),
         ({"quantization_config": {"bits": 4, "group_size": 64}}, "other: is quantized in an unknown format"),
         ({"quantization": {"bits": 4, "group_size": 64}}, "other: is quantized in an unknown format"),
         ({"layer_types": ["chunked_attention"] * 2, "attention_chunk_size": 16}, "attention in chunks of 16"),

@@ -105,7 +105,7 @@ def test_a_classifier_is_no_reward_model(tiny_model_dir: Path, tmp_path: Path) -
 
 
 def test_architectures_without_a_classifier_are_named(vision_model_dir: Path) -> None:
-    with pytest.raises(ModelError, match="cannot become a reward model: transformers has no classifier for idefics3"):
+    with pytest.raises(ModelError, match="cannot become a reward model: Transformers has no classifier for idefics3"):
         build_meta_model(ModelConfig(path=str(vision_model_dir)), scores=True)
 
 
@@ -117,7 +117,7 @@ def test_adapters_of_reward_models_and_language_models_are_kept_apart(tiny_model
         add_lora(load_model(model, CPU, scores=scores), section, seed=0).save_pretrained(adapter)
         adopted = adopt_adapter_settings(LoraConfig(adapter=str(adapter)))
         assert continue_adapter(load_model(model, CPU, scores=scores), adopted)
-        with pytest.raises(ModelError, match=r"is an adapter of a .* model, and the run trains a"):
+        with pytest.raises(ModelError, match=r"is an adapter for a .* model, but the run trains a"):
             continue_adapter(load_model(model, CPU, scores=not scores), adopted)
     assert load_base_with_adapter(model, tmp_path / "True").config.num_labels == 1
 

@@ -131,7 +131,7 @@ def test_a_port_in_use_is_refused() -> None:
         (
             {"engine": {"tensor_parallel_size": 6, "pipeline_parallel_size": 2}},
             [Node({"CPU": 8, "GPU": 4}), Node({"CPU": 2, "GPU": 8})],
-            r"no space for 1 replica with 1 CPU and 12 GPUs each.*backend=ray",
+            r"no room for 1 replica with 1 CPU and 12 GPUs each.*backend=ray",
         ),
         ({"num_replicas": 3}, TWO_TEAMS, None),
         ({"num_replicas": 2, "label_selector": {"team": "b"}}, TWO_TEAMS, None),
@@ -235,7 +235,7 @@ def test_a_proxy_that_starts_too_late_is_named(ray_cluster: Any, monkeypatch: py
     import ray.serve._private.api as api
 
     monkeypatch.setattr(api, "HTTP_PROXY_TIMEOUT", 0.001)
-    with pytest.raises(ServingError, match=r"port \d+: Ray Serve's proxy did not start in time\. Free CPUs"):
+    with pytest.raises(ServingError, match=r"port \d+: Ray Serve's proxy did not start in time\. Free up CPUs"):
         start_proxy(ServeConfig(model="m", port=free_port()), detached=False)
 
 

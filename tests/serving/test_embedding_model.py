@@ -25,8 +25,8 @@ def test_an_embedding_model_starts_but_cannot_be_verified_or_evaluated(
     with replica_process(vllm, [*settings, "engine={runner: pooling, convert: embed}"], tmp_path) as server:
         result = raylm.verify(server.url, run)
         assert result.verdict == "cannot tell"
-        assert "the server refuses the requests" in result.text
+        assert "the server rejected the requests" in result.text
         with pytest.raises(ServingError, match="Embedding and reward models"):
             raylm.evaluate({"model": f"{server.url}/v1#embed", **evaluation})
     assert not (tmp_path / "evals").exists()
-    assert "not checked, because a pooling engine" in server.log.read_text()
+    assert "skipping the weight check because a pooling engine" in server.log.read_text()

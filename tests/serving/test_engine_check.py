@@ -32,10 +32,10 @@ async def main(run):
         check = EngineCheck(replica._engine, args)
         probe = read_probe(run / "export")
         of_base = replace(probe, written=probe.base)
-        with pytest.raises(ModelError, match="other weights.*verify=false"):
+        with pytest.raises(ModelError, match="different weights.*verify=false"):
             await check.check_model(of_base)
         with_adapters = args.model_copy(update={"adapters": str(run)})
-        with pytest.raises(ServingError, match="adapter adapter: was trained on another model"):
+        with pytest.raises(ServingError, match="adapter adapter: was trained on a model other than"):
             await check_base_models(check, with_adapters, {"adapter": digest_probe(read_probe(run / "adapter"))})
         await check_base_models(check, with_adapters, {"adapter": digest_probe(replace(probe, base=probe.trained))})
         for settings in ({"verify": False}, {"engine": {"kv_cache_dtype": "fp8"}}):

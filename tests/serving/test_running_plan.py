@@ -147,10 +147,10 @@ def test_an_application_of_another_program_is_never_changed(url: str, served_mod
     start(waiting(lambda: None).bind(), "DEPLOYING", route_prefix="/a/health")
     config = ServeConfig(model=str(served_model_dir), start_timeout_s=1)
     for command in (lambda: deploy_app(config), delete_deployment):
-        with pytest.raises(ServingError, match="application 'raylm' that raylm has not made"):
+        with pytest.raises(ServingError, match="application 'raylm' that raylm did not create"):
             command()
     for prefix, problem in (("/a/health", "is in use by"), ("/a", "would lose requests to")):
-        with pytest.raises(ServingError, match=rf"{problem} the application 'raylm' at /a/health \(not made by"):
+        with pytest.raises(ServingError, match=rf"{problem} the application 'raylm' at /a/health \(not created by"):
             deploy_app(config.model_copy(update={"app_name": "mine", "route_prefix": prefix}))
     plan_deployment(config.model_copy(update={"app_name": "mine"}))
 

@@ -202,7 +202,7 @@ def test_chatting_in_the_terminal(server: Running) -> None:
     assert before.splitlines()[1:] == after.split(HELP + "\n")[1].splitlines()  # nothing of the first turn is left
     with pytest.raises(ServingError, match="requires an API key"):
         chat_in_terminal(server.url, **options)
-    with pytest.raises(ServingError, match="does not respond"):
+    with pytest.raises(ServingError, match="is not responding"):
         chat_in_terminal(f"http://127.0.0.1:{free_port()}", **options)
 
 
@@ -253,7 +253,7 @@ def test_faults_of_certificates_are_found_before_anything_starts(served_model_di
     (tmp_path / "other").mkdir()
     _, other = self_signed(tmp_path / "other")
     config = {"model": str(served_model_dir), "port": free_port(), "tls_cert_file": str(certificate)}
-    for file, fault in ((other, "are not a certificate and its key"), (tmp_path / "absent", "cannot be read")):
+    for file, fault in ((other, "must be a certificate and its key"), (tmp_path / "absent", "cannot be read")):
         with (
             pytest.raises(ServingError, match=fault),
             run_server(ServeConfig.model_validate({**config, "tls_key_file": str(file)})),

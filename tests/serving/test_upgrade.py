@@ -197,7 +197,7 @@ def test_each_model_behind_a_gateway_keeps_its_own_adapters() -> None:
     with_adapters = {"model": "b", "adapters": "root"}
     running = plan_of({"models": [{"model": "a"}, with_adapters]})
     upgrade(running, {"models": [with_adapters, {"model": "b", "name": "a"}]})
-    with pytest.raises(ServingError, match=r"add {.adapters.: .* to the entry b of models"):
+    with pytest.raises(ServingError, match=r"add {.adapters.: .* to the b entry in models"):
         upgrade(running, {"models": [{"model": "a", "adapters": None}, {"model": "b"}]})
     upgrade(running, {"models": [{"model": "a"}, {"model": "b", "adapters": "none"}]})
 

@@ -144,7 +144,7 @@ def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App,
     owner = claim_application("support")
     with (
         check_responds_throughout(support, pause_s=1),
-        pytest.raises(ServingError, match=r"did not start: .*The previous version keeps serving"),
+        pytest.raises(ServingError, match=r"did not start: .*The previous version is still serving"),
     ):
         support.deploy(models["broken"])
     assert support.generate_text() == before

@@ -69,7 +69,7 @@ def test_the_right_weights_with_another_template_or_tokenizer_are_refused(
     probe = json.loads((runs / "right/adapter/verify.json").read_text())
     probe["encodings"][0]["ids"][-1] += 1
     (tmp_path / "verify.json").write_text(json.dumps(probe))
-    assert "another tokenizer" in raylm.verify(f"{server.url}#right", tmp_path, KEY).text
+    assert "tokenizer differs" in raylm.verify(f"{server.url}#right", tmp_path, KEY).text
 
 
 def test_files_that_cannot_be_compared_give_no_verdict(server: Running, runs: Path, tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_files_that_cannot_be_compared_give_no_verdict(server: Running, runs: Pa
 def test_an_adapter_with_the_weights_of_another_run_is_refused(server: Running) -> None:
     refused = server.get("/v1/completions", "POST", json={"model": "mixed", "prompt": "a", "max_tokens": 1})
     assert refused.status_code == 400
-    assert "the engine has other weights" in refused.text
+    assert "the engine has different weights" in refused.text
     assert "verify=false" in refused.text
 
 

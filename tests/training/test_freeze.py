@@ -37,7 +37,7 @@ def test_what_is_frozen_keeps_every_bit_and_has_no_state(
     frozen = {n for n, _ in base.named_parameters() if "embed_tokens" in n or ("layers.0." in n and "norm" in n)}
     assert len(frozen) == 3
     count = sum(base.get_parameter(name).numel() for name in frozen)
-    assert f"training.freeze keeps {count:,} of" in caplog.text
+    assert f"training.freeze froze {count:,} of" in caplog.text
     state = _state(tmp_path)
     exported = load_file(tmp_path / "export" / "model.safetensors")
     for name, parameter in base.named_parameters():

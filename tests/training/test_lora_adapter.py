@@ -101,10 +101,10 @@ def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("lora.rank=8", r"lora\.rank: 8 contradicts lora\.adapter=.*, which has 4"),
-        ("lora.alpha=8", r"lora\.alpha: 8.0 contradicts"),
+        ("lora.rank=8", r"lora\.rank: 8 conflicts with lora\.adapter=.*, which has 4"),
+        ("lora.alpha=8", r"lora\.alpha: 8.0 conflicts with"),
         ("lora.target_modules=[q_proj]", r"lora\.target_modules: .* which has \['q_proj', 'up_proj'\]"),
-        ("lora.use_dora=true", r"lora\.use_dora: True contradicts"),
+        ("lora.use_dora=true", r"lora\.use_dora: True conflicts with"),
         ("lora.adapter=/nowhere", r"lora\.adapter=/nowhere: has no adapter_config\.json"),
     ],
 )
@@ -121,7 +121,7 @@ def test_settings_that_contradict_the_adapter_are_refused(
         ({"bias": "all"}, "has biases .* Merge it"),
         ({"init_lora_weights": "pissa"}, "changed the base's weights as well"),
         ({"layer_replication": [(0, 2), (1, 2)]}, "replicates layers"),
-        ({"target_modules": ["q_proj", "lm_head"]}, "contains a weight of the base"),
+        ({"target_modules": ["q_proj", "lm_head"]}, "contains a base model weight"),
     ],
 )
 def test_adapters_that_raylm_cannot_train_are_refused(

@@ -147,7 +147,7 @@ def test_the_advice_trains_only_the_row_of_the_end_token(check: Check, tmp_path:
 
 
 def test_a_row_that_does_not_exist_is_refused(check: Check, tiny_model_dir: Path) -> None:
-    with pytest.raises(ModelError, match="287 is not a token of the model"):
+    with pytest.raises(ModelError, match="287 is out of range for the model"):
         check(tiny_model_dir, *LORA, "lora.trainable_token_indices=[287]")
 
 
@@ -217,5 +217,5 @@ def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Pat
         },
     }
     dynamic = ["model.rope.type=dynamic", "model.rope.factor=2", "data.packing=false"]
-    with pytest.raises(ConfigError, match="vLLM would use other frequencies"):
+    with pytest.raises(ConfigError, match="vLLM's frequencies would differ"):
         check(tiny_model_dir, *ONLINE, f"objective.teacher={tiny_model_dir}", *dynamic)

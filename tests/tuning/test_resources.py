@@ -85,7 +85,7 @@ def test_trials_leave_gpus_for_their_engines() -> None:
             {"cpus_per_worker": 3},
             {},
             "auto",
-            "no space for 1 worker with 3 CPUs each: the cluster has 2 nodes with 2 CPUs",
+            "no room for 1 worker with 3 CPUs each: the cluster has 2 nodes with 2 CPUs",
         ),
         ({}, {"gpus_per_worker": 1}, "auto", "1 worker needs 1 GPU, but the cluster has 0"),
         ({}, {}, 4, "the cluster can only run 3 trials at a time, not 4. Set max_concurrent_trials=3"),

@@ -126,7 +126,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
             ConfigError,
             "trial with .*optimizer.name=schedulefree_sgd: .*excludes schedule.name=cosine",
         ),
-        ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 is above the maximum context"),
+        ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 exceeds the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
         ({"metric": "eval/loss"}, ConfigError, "metric: eval/loss needs data.eval"),
         ({"metric": "loss"}, ConfigError, "'loss' is not a known metric"),

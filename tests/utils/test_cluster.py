@@ -55,7 +55,7 @@ def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> Non
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, process_group=0)
     assert done.stdout == "Ray runs\ncontinues\n", done.stderr
     assert done.returncode == 128 + signal.SIGTERM, done.stderr
-    assert "the local Ray has ended" in done.stderr
+    assert "the local Ray instance exited" in done.stderr
 
 
 @pytest.fixture

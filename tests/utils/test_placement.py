@@ -85,7 +85,7 @@ def test_a_selector_without_a_node_lists_what_the_nodes_have() -> None:
     ("options", "message"),
     [
         ({"count": 4}, "4 engines need 4 GPUs, but the cluster has 3"),
-        ({"gpus": 3}, "no space for 1 engine with 1 CPU and 3 GPUs each"),
+        ({"gpus": 3}, "no room for 1 engine with 1 CPU and 3 GPUs each"),
     ],
 )
 def test_too_few_gpus_never_mean_cpus(options: dict[str, Any], message: str) -> None:

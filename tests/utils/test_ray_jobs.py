@@ -61,7 +61,7 @@ def test_a_job_in_another_folder_can_have_relative_outputs_but_no_relative_run(m
     check_outlasts_job("out", "output")
     with pytest.raises(RunDirError, match="runs/a is a relative path"):
         check_shared_folder("runs/a", "run.dir")
-    with pytest.raises(RunDirError, match="a is in the temporary folder of a Ray job"):
+    with pytest.raises(RunDirError, match="a is in a Ray job's temporary folder"):
         check_shared_folder(f"{FOLDER}/a", "run.dir")
 
 
@@ -70,7 +70,7 @@ def test_an_evaluation_in_a_job_needs_no_output(
 ) -> None:
     result = raylm.evaluate({"model": tiny_model_dir, "data": [{"text": "hello"}], "sample_completions": 0})
     assert result.results[0].rows == 1
-    assert "output: runs/evals is in the temporary folder of a Ray job" in caplog.text
+    assert "output: runs/evals is in a Ray job's temporary folder" in caplog.text
 
 
 def test_the_files_of_a_job_are_named_before_they_are_used(caplog: pytest.LogCaptureFixture) -> None:
@@ -94,4 +94,4 @@ def test_a_job_refuses_an_output_in_its_folder(
     command: str, in_job_folder: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(command.split()) == 2
-    assert "is in the temporary folder of a Ray job" in capsys.readouterr().err
+    assert "is in a Ray job's temporary folder" in capsys.readouterr().err

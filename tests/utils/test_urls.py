@@ -58,7 +58,7 @@ def test_a_configuration_read_back_asks_for_the_full_url(tmp_path: Path) -> None
     (tmp_path / "config.yaml").write_text(dump_yaml(config))
     assert "s3cret" not in (tmp_path / "config.yaml").read_text()
     again = load_config(TrainConfig, tmp_path / "config.yaml")
-    with pytest.raises(DataError, match=r"a\.jsonl: has no query, .* Set the full URL again"):
+    with pytest.raises(DataError, match=r"a\.jsonl: has no query string: .* Set the full URL again"):
         list_files(again.data.train)
 
 
@@ -88,6 +88,6 @@ def test_the_command_of_an_agent_is_stored_without_secrets(command: str, stored:
 
 @pytest.mark.parametrize("suffix", ["", "/v1#tuned", "/v1?token=s3cret"])
 def test_errors_of_verify_do_not_show_the_password_of_a_url(suffix: str, tmp_path: Path) -> None:
-    with pytest.raises(ServingError, match=r"http://REMOVED@127\.0\.0\.1:1.*does not respond") as raised:
+    with pytest.raises(ServingError, match=r"http://REMOVED@127\.0\.0\.1:1.*is not responding") as raised:
         raylm.verify(f"http://ann:s3cret@127.0.0.1:1{suffix}", tmp_path)
     assert "s3cret" not in str(raised.value)

@@ -223,7 +223,7 @@ def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> N
     with pytest.raises(ModelError, match="too large for f16"):
         write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
     save_file({**tensors, name: large * torch.nan}, weights, {"format": "pt"})
-    with pytest.raises(ModelError, match="not finite"):
+    with pytest.raises(ModelError, match="NaN or infinite"):
         write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f32")
     config.write_text(config.read_text().replace('"silu"', '"gelu"'))
     with pytest.raises(ModelError, match="activation function gelu"):

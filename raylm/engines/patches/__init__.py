@@ -1,1 +1,1 @@
-"""Fixes for bugs of vLLM. The test of each shows when vLLM no longer needs it."""
+"""Workarounds for vLLM bugs. Each has a test that shows when it's no longer needed."""

@@ -16,7 +16,7 @@ the generator of a request with a seed. CPU generators cannot be rewound, so the
 not use offset" (vllm/v1/worker/gpu_model_runner.py, `_bookkeeping_sync`). Without chunked prefill this would not
 happen, but vLLM does not officially support disabling it.
 
-With AMX, vLLM multiplies 8-bit weights with a kernel for 16-bit inputs, also in an engine that computes in float32,
+With AMX, vLLM multiplies 8-bit weights with a kernel for 16-bit inputs, even in an engine that computes in float32,
 which then does not start (vllm/model_executor/kernels/linear/scaled_mm/cpu.py, `CPUInt8ScaledMMLinearKernel`).
 
 Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
@@ -38,7 +38,7 @@ LogitsFilter = Callable[[torch.Tensor, torch.Tensor | None, torch.Tensor | None]
 
 
 class CpuWorkerExtension:
-    """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
+    """The extension that vLLM mixes into its worker class. Importing it applies the fixes."""
 
 
 def expand_batch_to_tokens(
@@ -64,7 +64,7 @@ def skip_empty_logits(apply_top_k_top_p: LogitsFilter) -> LogitsFilter:
 def enable_amx() -> None:
     """Requests AMX for this process and all its threads. Raises RuntimeError if the operating system refuses."""
     if torch.cpu._is_amx_tile_supported() and not torch.cpu._init_amx():
-        raise RuntimeError("the operating system refuses to enable AMX: set dtype=float32")
+        raise RuntimeError("the operating system refused to enable AMX: set dtype=float32")
 
 
 def skip_discarded_draws(sample_tokens: Callable[..., Output]) -> Callable[..., Output]:
@@ -88,7 +88,7 @@ def skip_discarded_draws(sample_tokens: Callable[..., Output]) -> Callable[..., 
 def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
     """Returns a check that is false in a float32 engine, so that vLLM uses oneDNN's kernel, as on other CPUs.
 
-    While vLLM loads a model, PyTorch's default data type is that of the engine.
+    While vLLM loads a model, PyTorch's default dtype is the engine's dtype.
     """
 
     def fits_kernel_and_inputs(rows: int, columns: int, weight_dtype: torch.dtype) -> bool:

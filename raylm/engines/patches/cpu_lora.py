@@ -5,7 +5,7 @@ request to the base model would silently use the weights in that slot.
 
 For the output layer, vLLM passes one adapter index per request. If a request needs prompt log-probabilities, the layer
 gets one row per prompt token. In a batch with other requests the shapes then do not match, and the engine stops. raylm
-serves no adapters of the output layer (models/lora/files.py), so their part is always zero and is skipped.
+serves no output-layer adapters (models/lora/files.py), so their part is always zero and is skipped.
 
 vLLM imports a worker extension before it builds the model. A call to the running worker would be too late for a
 compiled model. Remove a fix when `test_vllm_still_needs_the_corrections` fails for it.
@@ -22,7 +22,7 @@ Kernel = Callable[..., None]
 
 
 class CpuLoraWorkerExtension:
-    """The worker extension, which vLLM makes a base class of its worker. It only has to be imported."""
+    """The extension that vLLM mixes into its worker class. Importing it applies the fixes."""
 
 
 def zero_base_rows(kernel: Kernel, get_adapter_indices: Callable[..., torch.Tensor]) -> Kernel:

@@ -30,9 +30,9 @@ SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"
 FLASH = ("flash_attention_2", "flash_attention_3", "flash_attention_4")
 MASKED = ("sdpa", "eager", "flex_attention")
-"""Implementations for which transformers builds a mask from the positions."""
+"""Implementations for which Transformers builds a mask from the positions."""
 WITH_PREFIXES = (SEGMENTS, VARLEN, *FLASH)
-"""Names in transformers of the implementations with which sequences can share a prefix (prefixes.py)."""
+"""Transformers' names for the implementations that support shared prefixes (prefixes.py)."""
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class AttentionSpec:
 class AttentionTraits:
     """Properties of the model and the run that decide which implementations work.
 
-    unsupported: implementations that the class of the model does not support.
+    unsupported: implementations that the model's class does not support.
     head_dim: size of the largest attention head.
     dropout: dropout of attention probabilities.
     precision: precision of a training step.
@@ -70,7 +70,7 @@ class AttentionTraits:
     precision: str = "bf16"
 
 
-CUDA_KERNELS = "its kernels are for CUDA"
+CUDA_KERNELS = "its kernels are CUDA-only"
 ATTENTIONS = {
     "segments": AttentionSpec(),
     "sdpa": AttentionSpec(),
@@ -107,7 +107,7 @@ def check_attention(name: str, *, on_gpu: bool) -> None:
 
 
 def resolve_attention(name: str, device: torch.device, traits: AttentionTraits | None = None) -> str:
-    """Returns the name in transformers of the implementation for `model.attention`.
+    """Returns Transformers' name for the implementation that `model.attention` selects.
 
     Raises ModelError if the implementation cannot run.
     """
@@ -119,7 +119,7 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
     if missing:
         remedy = "Set model.attention=auto."
         if missing == "the package flash-attn":  # not suggest_extra: its command cannot compile this package
-            remedy = "Install the extra `flash-attn` as docs/installation.md shows, or set model.attention=auto."
+            remedy = "Install the `flash-attn` extra (see docs/installation.md), or set model.attention=auto."
         raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
     logger.debug("attention: %s", name)
     if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
@@ -141,7 +141,7 @@ def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
         if not missing:
             return name
         if "cannot be imported" in missing:
-            logger.warning("model.attention=auto does not use %s: it needs %s.", name, missing)
+            logger.warning("model.attention=auto is skipping %s: it needs %s.", name, missing)
     return "eager"
 
 
@@ -151,17 +151,17 @@ def _find_missing_requirement(name: str, device: torch.device, traits: Attention
     if spec.not_on_cpu and device.type != "cuda":
         return "a CUDA device"
     if spec.capability and torch.cuda.get_device_capability(device)[0] < spec.capability:
-        return f"a GPU of compute capability {spec.capability}.0"
+        return f"a GPU with compute capability {spec.capability}.0"
     if spec.is_flash and traits.precision == "fp32":
-        return "steps in bf16 or fp16 (training.precision)"
+        return "bf16 or fp16 (training.precision)"
     if name in traits.unsupported:
         return "a model class that supports it"
     if name == "flex_attention" and traits.head_dim is not None and traits.head_dim < FLEX_MIN_HEAD_DIM:
-        return f"heads of {FLEX_MIN_HEAD_DIM} dimensions or more"
+        return f"a head dimension of at least {FLEX_MIN_HEAD_DIM}"
     if spec.is_flash and traits.head_dim is not None and traits.head_dim > FLASH_MAX_HEAD_DIM:
-        return f"heads of at most {FLASH_MAX_HEAD_DIM} dimensions"
+        return f"a head dimension of at most {FLASH_MAX_HEAD_DIM}"
     if name == "varlen" and traits.head_dim is not None and traits.head_dim % 8:
-        return "heads whose dimension is a multiple of 8"
+        return "a head dimension that is a multiple of 8"
     if name in ("varlen", "flex_attention") and traits.dropout:
         return "a model without attention dropout"
     return find_package_problem(spec.package, spec.module) if spec.package else ""
@@ -170,7 +170,7 @@ def _find_missing_requirement(name: str, device: torch.device, traits: Attention
 def build_packed_arguments(
     seq_lengths: Tensor, implementation: str, device: torch.device, group: ProcessGroup | None = None
 ) -> dict[str, Tensor | int | ProcessGroup]:
-    """Returns additional arguments for the forward pass of a transformers model with packed sequences.
+    """Returns additional arguments for the forward pass of a Transformers model with packed sequences.
 
     sdpa, eager and flex_attention need none: they build a mask from position_ids, which restart at 0 in each sequence.
 
@@ -216,7 +216,7 @@ def segments_attention(
     is_causal: bool | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Computes causal attention separately for each of the packed sequences, with the interface of transformers.
+    """Computes causal attention separately for each of the packed sequences, with the interface of Transformers.
 
     query: (1, heads, tokens, head_dim).
     key, value: (1, kv_heads, keys, head_dim).
@@ -335,7 +335,7 @@ def varlen_attention(
     is_causal: bool | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Does the same as segments_attention, with one call of the flash-attention kernels that are part of PyTorch.
+    """Like segments_attention, but with a single call to PyTorch's built-in flash-attention kernels.
 
     Soft-capping, attention sinks and dropout are not supported.
 
@@ -384,7 +384,7 @@ def _check_arguments(
     if unknown:
         raise ModelError(
             f"model.attention={name}",
-            f"does not support the attention of this model ({', '.join(unknown)}).",
+            f"does not support this model's attention ({', '.join(unknown)}).",
             "Set model.attention=eager.",
         )
     if mask is not None or query.shape[0] != 1:
@@ -394,7 +394,7 @@ def _check_arguments(
 
 
 def register_varlen() -> str:
-    """Registers `varlen` with transformers, and returns its name there."""
+    """Registers `varlen` with Transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     ALL_ATTENTION_FUNCTIONS.register(VARLEN, accept_trees(varlen_attention))
@@ -402,7 +402,7 @@ def register_varlen() -> str:
 
 
 def register_flash(name: str) -> str:
-    """Adds shared prefixes to a flash attention of transformers. Returns its name, by which transformers selects the
+    """Adds shared prefixes to a Transformers flash attention implementation. Returns its name, which selects the
     kernels."""
     from transformers.integrations.flash_attention import flash_attention_forward
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
@@ -412,7 +412,7 @@ def register_flash(name: str) -> str:
 
 
 def register_segments() -> str:
-    """Registers `segments` with transformers, and returns its name there."""
+    """Registers `segments` with Transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
     def attend(

@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint
 from raylm.utils.device import copy_to_device
 
 AttentionFunction = Callable[..., tuple[Tensor, None]]
-"""Function with the attention interface of transformers."""
+"""Function with the attention interface of Transformers."""
 
 MAX_MASKED_QUERIES = 256
 """`segments` needs a (queries, keys) mask for a branch with a prefix. Splitting long branches keeps the masks small,

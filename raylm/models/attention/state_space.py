@@ -1,13 +1,13 @@
 """State-space and linear-attention layers ("mixers") over packed sequences.
 
-A mixer's convolution and recurrence would carry information from one sequence to the next. transformers computes both
+A mixer's convolution and recurrence would carry information from one sequence to the next. Transformers computes both
 in functions at the top of each model's file, and this module replaces those functions. The mixer itself runs once for
 the whole micro-batch: ZeRO-3 gathers weights on every call of a module, so all ranks must make the same calls.
 
 The convolution gets zeros between the sequences. On GPUs, the delta rules run in flash-linear-attention's kernels,
 which take the boundaries. Any other recurrence costs one call per sequence and layer.
 
-transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
+Transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
 """
 
 import functools
@@ -36,7 +36,7 @@ _MAX_KERNEL_HEAD_DIM = 256
 
 @dataclass(frozen=True, slots=True)
 class _Recurrence:
-    """One of transformers' functions that scan over tokens.
+    """One of Transformers' functions that scan over tokens.
 
     inputs: positions or keywords of the arguments that have a token dimension.
     dim: that dimension, in those arguments and in the output.
@@ -177,7 +177,7 @@ def _replace_functions(file: ModuleType) -> None:
 def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """Runs a causal convolution with enough zeros between the sequences that no window spans two of them.
 
-    installed: transformers' function, which calls the package causal-conv1d if it's there.
+    installed: Transformers' function, which calls the package causal-conv1d if it's there.
     states: (1, channels, tokens). weight: (channels, width).
     """
     convolve = installed if states.is_cuda else inspect.unwrap(installed)
@@ -195,7 +195,7 @@ def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, 
 def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Runs a recurrence whose state starts at zero in each sequence.
 
-    installed: transformers' function, which calls a package's kernel if it's there.
+    installed: Transformers' function, which calls a package's kernel if it's there.
     """
     scan = installed if args[0].is_cuda else inspect.unwrap(installed)
     if recurrence.kernel:
@@ -220,7 +220,7 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
 
 
 def _call_kernel(kernel: Callable[..., Any], boundaries: _Boundaries, *inputs: Tensor, **options: Any) -> Any:
-    """Calls a delta rule of flash-linear-attention with the arguments of transformers' function."""
+    """Calls a delta rule of flash-linear-attention with the arguments of Transformers' function."""
     try:
         return kernel(
             *inputs,
@@ -247,7 +247,7 @@ def _import_fla() -> ModuleType | None:
         return importlib.import_module("fla.ops")
     except Exception as error:  # packages with kernels raise OSError, RuntimeError and others
         logger.warning(
-            "Linear attention uses transformers' reference code, which is many times slower, because the package "
+            "Linear attention uses Transformers' reference code, which is many times slower, because the package "
             "fla-core can't be imported (%s). It's part of raylm's `gpu` extra.",
             first_line(error),
         )

@@ -2,8 +2,8 @@
 arXiv:2309.14509).
 
 Each rank has the queries, keys and values of its own tokens. The ranks exchange them, so that each has all tokens for
-some of the heads, and after attention they exchange the outputs back. The alternative, ring attention, needs no limit
-on the number of ranks, but its own kernels.
+some of the heads, and after attention they exchange the outputs back. The alternative, ring attention,
+works with any number of ranks but needs its own kernels.
 """
 
 from collections.abc import Callable
@@ -35,7 +35,7 @@ def attend_by_heads(
     s_aux: Tensor | None = None,
     **options: Any,
 ) -> tuple[Tensor, None]:
-    """Calls an attention function on all tokens and a part of the heads.
+    """Calls an attention function on all tokens and a subset of the heads.
 
     attention: `segments_attention`, which documents the other arguments.
     group: process group of the ranks that split the packed sequence.
@@ -68,7 +68,7 @@ def check_heads(model: "PreTrainedModel", ranks: int) -> None:
             raise ModelError(
                 where,
                 f"{ranks} ranks cannot evenly share the model's {heads} heads ({kv_heads} for keys and values).",
-                f"Set a divisor of {kv_heads}.",
+                f"Use a divisor of {kv_heads}.",
             )
 
 

@@ -1,1 +1,1 @@
-"""Mixture-of-experts models: the products of experts, their adapters and 4-bit weights, and routers."""
+"""Mixture-of-experts support: expert matmuls, adapters, 4-bit weights and routers."""

@@ -1,4 +1,4 @@
-"""The forward pass of LoRA on experts.
+"""A memory-efficient forward pass for LoRA on experts.
 
 PEFT's `target_parameters` gives these adapters their names, files and merging. Its forward pass adds the update to the
 matrices of all experts, so it keeps a second copy of them and computes their full gradient. Here, the tokens of each
@@ -22,8 +22,7 @@ _ADAPTER = "default"
 
 
 def find_expert_adapters(model: nn.Module) -> list["ParamWrapper"]:
-    """Returns the layers of PEFT that adapt the matrices of experts. Each layer of experts has two, one in the
-    other."""
+    """Returns the PEFT layers that adapt expert matrices. Each expert layer has two, one nested in the other."""
     experts = set(find_experts(model).values())
     layers = _find_parameter_adapters(model).values()
     return [layer for layer in layers if layer.get_base_layer() in experts and layer.num_experts > 1]

@@ -1,7 +1,7 @@
-"""The forward pass of the experts of a layer: tokens are sorted by expert, and multiplied in grouped products.
+"""Runs a layer's experts by sorting tokens by expert and using grouped matmuls.
 
-transformers stores each matrix of all experts as one parameter, and has the same forward pass. It is replaced because
-it ignores autocast, so that trained experts would be multiplied in fp32, and because it does not support adapters.
+Transformers stacks each matrix across experts into one parameter and has an equivalent forward pass. We replace it
+because it doesn't support adapters and ignores autocast, which would run trainable experts in fp32.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,18 +21,18 @@ Update = Callable[[Tensor, Tensor], Tensor]
 
 
 def find_experts(model: nn.Module) -> dict[str, nn.Module]:
-    """Returns the modules that hold the experts of a layer, by name. Omits those that do not have the interface of
-    transformers for experts, such as Llama 4's."""
+    """Returns each layer's experts module by name. Skips modules without Transformers' experts interface, such as Llama
+    4's."""
     return {name: module for name, module in model.named_modules() if hasattr(module, "is_concatenated")}
 
 
 def get_matrix_names(experts: nn.Module) -> tuple[str, str]:
-    """Returns the names of the two parameters with the matrices of experts, in the order of their use."""
+    """Returns the names of the two expert weight parameters, in the order they're used."""
     return "gate_up_proj" if experts.has_gate else "up_proj", "down_proj"
 
 
 def use_grouped_products(model: nn.Module) -> None:
-    """Replaces the forward pass of a model's experts by that of this module. Changes nothing for other models."""
+    """Makes a model's experts use this module's forward pass. Does nothing for dense models."""
     layers = find_experts(model).values()
     stacks = [experts.down_proj for experts in layers if isinstance(experts.down_proj, Tensor)]  # not `Nf4Matrices`
     if not layers or any(stack.dtype not in DTYPES.values() for stack in stacks):
@@ -49,7 +49,7 @@ def multiply_grouped(rows: Tensor, matrices: Tensor, ends: Tensor) -> Tensor:
 
     rows: (rows, in_features), sorted by group.
     matrices: (groups, in_features, out_features), in any floating-point type.
-    ends: (groups,) int32. For each group, the number of its rows and those of all earlier groups.
+    ends: (groups,) int32. Cumulative row count at the end of each group.
     """
     # It has no public form, and chooses between PyTorch's kernel and a loop for older GPUs and for torch.compile.
     from transformers.integrations.moe import _grouped_mm
@@ -122,7 +122,7 @@ def _multiply_matrices(experts: nn.Module, name: str, rows: Tensor, ends: Tensor
 
 
 def get_product_dtype(hidden_states: Tensor) -> torch.dtype:
-    """Returns the data type of autocast, if it is on. The meta device has no autocast, so plans use that of the CPU."""
+    """Returns the autocast dtype, if enabled. The meta device has no autocast, so plans use the CPU's setting."""
     device_type = "cpu" if hidden_states.is_meta else hidden_states.device.type
     if torch.is_autocast_enabled(device_type):
         return torch.get_autocast_dtype(device_type)

@@ -1,4 +1,4 @@
-"""Stores the frozen experts of QLoRA as NF4, with the operators of bitsandbytes.
+"""Stores QLoRA's frozen experts as NF4, using bitsandbytes operators.
 
 bitsandbytes has no module for a stack of matrices. Its `replace_parameter_4bit` keeps dequantized stacks for the
 backward pass, and PEFT on top of it adds an adapter once more in each forward pass.
@@ -26,8 +26,8 @@ from raylm.models.experts.products import (
 BLOCK_SIZE = 64
 """Number of consecutive weights that share a scale."""
 MAX_DEQUANTIZED_ELEMENTS = 2**27
-"""Limit for the experts that are dequantized at the same time: 256 MiB in bf16. All experts of a layer can need 20 GiB.
-If a layer exceeds the limit, the host waits for the GPU in each product, to learn the rows of each part."""
+"""Caps how much is dequantized at once: 256 MiB in bf16, whereas a layer's experts can take 20 GiB. Above the cap, each
+matmul syncs with the GPU to find each chunk's rows."""
 
 _LLAMA_4_EXPERTS = "Llama4TextExperts"
 
@@ -52,7 +52,7 @@ class Nf4Matrices(nn.Module):
         self._kept_experts = kept_experts
 
     def quantize(self, device: torch.device) -> None:
-        """Moves the experts to `device` and quantizes them there, one after the other. Does nothing a second time."""
+        """Moves the experts to `device` and quantizes them one at a time. Repeated calls do nothing."""
         import bitsandbytes  # noqa: F401  registers the operators
 
         if self.scales is not None:
@@ -152,7 +152,7 @@ def _multiply_in_parts(rows: Tensor, ends: Tensor, matrices: Nf4Matrices, *, tra
 
 
 def _compute_llama_4_experts(experts: nn.Module, hidden_states: Tensor) -> Tensor:
-    """hidden_states, result: (experts x tokens, hidden_size). In transformers, each expert of Llama 4 gets all
+    """hidden_states, result: (experts x tokens, hidden_size). In Transformers, each expert of Llama 4 gets all
     tokens."""
     num_tokens = len(hidden_states) // experts.num_experts
     ends = num_tokens * torch.arange(1, experts.num_experts + 1, dtype=torch.int32, device=hidden_states.device)

@@ -1,11 +1,11 @@
-"""Observes the routers of a mixture-of-experts model, and makes them repeat earlier choices.
+"""Records and replays routing decisions in a mixture-of-experts model.
 
-A router sends each token to the experts with the highest scores. If two scores are close, rounding decides, and the
-outputs for this token then differ as much as after a fault. So checks that compare two forward passes give both the
-same experts (`ExpertChoices`). A larger tolerance would hide faults.
+A router sends each token to the highest-scoring experts. Rounding can flip a near tie, changing the token's output as
+much as a real bug would. Checks that compare two forward passes therefore give both the same experts (`ExpertChoices`),
+since a looser tolerance would hide bugs.
 
-Routers run outside of compiled graphs, so that checks can use the compiled blocks of the steps. The cost is a graph
-break in each block with experts.
+Routers run outside compiled graphs, so checks can reuse the blocks compiled for training. This costs one graph break
+per block with experts.
 """
 
 from collections import defaultdict
@@ -38,7 +38,7 @@ class ExpertChoices:
     """The experts that routers have chosen for each token. Later passes repeat the first choice.
 
     Only the indices that `topk` returns in a router are replaced. The router computes the weights of these experts in
-    its own way, with gradients. Routers without `topk`, such as those of Jamba and PhiMoE, choose freely.
+    its own way, with gradients. Routers without `topk`, as in Jamba and PhiMoE, choose freely.
     """
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class ExpertChoices:
         self._tokens = list(zip(input_ids[0].tolist(), position_ids[0].tolist(), strict=True))
 
     def reuse(self, routers: Sequence[nn.Module]) -> AbstractContextManager[None]:
-        """Returns a context in which routers repeat these choices, and add new ones. routers: of `prepare_routers`."""
+        """Returns a context in which routers repeat these choices and add new ones. routers: from `prepare_routers`."""
         return _intercept(routers, self._route)
 
     def _route(self, router: nn.Module, forward: Callable[[], RouterOutput]) -> RouterOutput:
@@ -74,7 +74,7 @@ class ExpertChoices:
 
 
 def find_routers(model: nn.Module) -> list[nn.Module]:
-    """Returns the routers of a model, which transformers names alike. Empty for a model without experts."""
+    """Returns a model's routers, found by Transformers' naming convention. Empty for a dense model."""
     return [module for module in model.modules() if type(module).__name__.endswith("Router")]
 
 
@@ -90,7 +90,7 @@ def prepare_routers(model: nn.Module) -> list[nn.Module]:
 
 @contextmanager
 def record_calls(routers: Sequence[nn.Module]) -> Iterator[list[RouterCall]]:
-    """Yields a list to which the calls of routers are appended within the block. routers: of `prepare_routers`.
+    """Yields a list to which the calls of routers are appended within the block. routers: from `prepare_routers`.
 
     Nothing is computed here, so a block with gradient checkpointing can be recomputed after the context has ended.
     """
@@ -108,7 +108,7 @@ def record_calls(routers: Sequence[nn.Module]) -> Iterator[list[RouterCall]]:
 @contextmanager
 def _intercept(routers: Sequence[nn.Module], interceptor: _Interceptor) -> Iterator[None]:
     for router in routers:
-        assert router.interceptor is None, "contexts of routers cannot be nested"
+        assert router.interceptor is None, "router contexts cannot be nested"
         router.interceptor = interceptor
     try:
         yield
@@ -124,7 +124,7 @@ class _RouterMixin(nn.Module):
 
     @torch.compiler.disable
     def forward(self, *args: Any, **kwargs: Any) -> RouterOutput:
-        """Returns the result of the router, or that of its interceptor."""
+        """Returns the router's result, or its interceptor's."""
         forward: Callable[[], RouterOutput] = partial(super().forward, *args, **kwargs)
         return forward() if self.interceptor is None else self.interceptor(self, forward)
 

@@ -1,8 +1,8 @@
-"""Makes the files of a written model match those of its base, and reports where they differ.
+"""Makes an exported model's files match its base model's, and reports any differences.
 
-Other programs read more of the published files than transformers does: vLLM needs the layers for multi-token
+Other programs read more of the published files than Transformers does: vLLM needs the layers for multi-token
 prediction, and older versions need projections that Gemma 4 never uses. So a written model has the names, shapes and
-data types of its base, and the tensors that transformers ignores are copied.
+data types of its base, and the tensors that Transformers ignores are copied.
 """
 
 import logging
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class BaseFiles:
-    """The files from which a model was loaded, at the time when the model is written.
+    """The files a model was loaded from, as they are at export time.
 
     tensors: by their keys. Empty if the files cannot be read any more.
     omission_reason: why the tensors of `layout.unused_keys` are not copied. None if they are.
@@ -59,7 +59,7 @@ def read_base_files(model: "PreTrainedModel") -> BaseFiles:
     except (OSError, SafetensorError):
         tensors = {}
     if not tensors or not tensors.keys() >= set(layout.unused_keys):
-        return BaseFiles(layout, {}, "the files of the base cannot be read any more")
+        return BaseFiles(layout, {}, "the base model's files are no longer readable")
     if not layout.has_same_class:
         return BaseFiles(layout, tensors, f"the base is not a {type(model).__name__}")
     has_old_vocabulary = any(tensors[key].shape[:1] == [layout.vocab_size] for key in layout.unused_keys)
@@ -89,7 +89,7 @@ def match_base_tensors(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields the tensors of a model's files, and then the unused ones of its base as they are stored, one at a time.
 
-    dtype: that of most tensors. If the base has the same, each tensor gets its type in the base unless this rounds it.
+    dtype: the main dtype. If it matches the base's, each tensor keeps its base dtype unless that would round it.
     """
     has_base_dtype = dtype == find_main_dtype(base.tensors)
     for key, tensor in tensors:
@@ -105,17 +105,17 @@ def match_base_tensors(
 
 
 def report_differences(model: "PreTrainedModel", folder: Path) -> None:
-    """Compares the headers of a written model with those of its base, and logs each kind of difference.
+    """Compares an export's headers with its base model's, and logs each kind of difference.
 
-    A difference that the model does not explain is a warning and no error, because the files have the trained weights.
+    An unexplained difference is only a warning, because the files still hold the trained weights.
     """
     base = read_base_files(model)
     if base.omitted_keys:
         level = logging.INFO if base.tensors else logging.WARNING
         omitted = _describe(base.omitted_keys)
-        logger.log(level, "%s omits %s of its base, because %s.", folder, omitted, base.omission_reason)
+        logger.log(level, "%s omits %s from its base, because %s.", folder, omitted, base.omission_reason)
     if not base.tensors:
-        logger.warning("%s cannot be compared with the files of its base, which this machine does not have.", folder)
+        logger.warning("%s cannot be compared with its base, whose files are not on this machine.", folder)
         return
     base_folder = base.layout.files[0].parent
     if base_folder.resolve().is_relative_to(get_user_cache().resolve()):  # of quantized or GGUF files
@@ -128,18 +128,18 @@ def report_differences(model: "PreTrainedModel", folder: Path) -> None:
     converted = [key for key in shared if written[key].dtype != base.tensors[key].dtype]
     if missing:
         level = logging.WARNING if base.layout.has_same_class else logging.INFO
-        logger.log(level, "%s lacks the names of %s of its base.", folder, _describe(missing))
+        logger.log(level, "%s is missing the names of %s from its base.", folder, _describe(missing))
     if added:
         logger.info("%s has %s that its base lacks.", folder, _describe(added))
     if reshaped and _is_resized(model, base.layout):
-        logger.info("%s has another vocabulary size than its base in %s.", folder, _describe(reshaped))
+        logger.info("%s has a different vocabulary size from its base in %s.", folder, _describe(reshaped))
     elif reshaped:
-        logger.warning("%s has another shape than its base in %s.", folder, _describe(reshaped))
+        logger.warning("%s has a different shape from its base in %s.", folder, _describe(reshaped))
     if converted:
         dtypes = " or ".join(sorted({str(written[key].dtype).removeprefix("torch.") for key in converted}))
-        logger.info("%s has %s instead of the data type of its base in %s.", folder, dtypes, _describe(converted))
+        logger.info("%s uses %s instead of its base's data type in %s.", folder, dtypes, _describe(converted))
     if not (base.omitted_keys or missing or added or reshaped or converted):
-        logger.info("%s has the names, shapes and data types of its base.", folder)
+        logger.info("%s has the same names, shapes and data types as its base.", folder)
 
 
 def _is_resized(model: "PreTrainedModel", layout: FileLayout) -> bool:

@@ -1,10 +1,9 @@
-"""Compares log-probabilities with those in a verify.json (probe.py).
+"""Compares log-probabilities against a verify.json (probe.py).
 
-"The training's change" is the difference between the log-probabilities of the trained model and of its base model.
+Here, the "fine-tuning update" is the difference between the trained and base models' log-probabilities.
 
-16-bit arithmetic changes log-probabilities in random directions, by an amount that each export measures. Other weights
-change them by more, or in the direction of the training's change. The second effect is measurable below the noise,
-because it adds up over the tokens.
+16-bit arithmetic adds random noise to log-probabilities, and each export measures how much. Wrong weights shift them
+further, or along the fine-tuning update. That shift accumulates over tokens, so it's detectable below the noise level.
 """
 
 from collections.abc import Sequence
@@ -24,9 +23,9 @@ _EXACT = 5e-4
 _MIN_CHANGE = 1e-3
 """Distance in nats below which a change has no measurable direction."""
 _MAX_RELATIVE_DISTANCE = 0.25
-"""Distance, as a fraction of the training's change, above which another run could be as near."""
+"""Distance, as a fraction of the fine-tuning update, above which another run could be as near."""
 _MAX_KERNEL_ERROR = 0.1
-"""Distance, as a fraction of the training's change, that an inexact kernel for quantized weights may have caused. INT8
+"""Distance, as a fraction of the fine-tuning update, that an inexact kernel for quantized weights may have caused. INT8
 on a CPU without VNNI was five times as far from its files as they were from the trainer."""
 _MIN_ROUNDING = 0.004
 """Lower limit for `Probe.rounding`, which is only an estimate of what an engine does."""
@@ -34,7 +33,7 @@ _MIN_ROUNDING = 0.004
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Whether log-probabilities are those of the expected weights.
+    """Whether log-probabilities match the expected weights.
 
     difference: root mean square of the differences in nats. None if nothing was compared.
     text: the reason for the verdict.
@@ -47,7 +46,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class FractionEstimate:
-    """A fraction of the training's change (1 is all of it), and its standard error."""
+    """A fraction of the fine-tuning update (1 is all of it), and its standard error."""
 
     value: float
     error: float
@@ -56,7 +55,7 @@ class FractionEstimate:
 @dataclass(frozen=True, slots=True)
 class _Limits:
     """Thresholds up to which log-probabilities are the same (`same_`), and above which they are from other weights
-    (`other_`). Distances are in nats, and fractions are those of the training's change."""
+    (`other_`). Distances are in nats, and fractions are those of the fine-tuning update."""
 
     same_distance: float
     other_distance: float
@@ -72,9 +71,9 @@ def compute_rms_distance(first: Sequence[float], second: Sequence[float]) -> flo
 def measure_change_fraction(
     probe: Probe, log_probs: Sequence[float], origin: Sequence[float]
 ) -> FractionEstimate | None:
-    """Returns how far `log_probs` are from `origin` in the direction of the training's change, by least squares.
+    """Returns how far `log_probs` are from `origin` in the direction of the fine-tuning update, by least squares.
 
-    Returns None if the training has not changed the log-probabilities of the probe. Tokens that prompts have in common,
+    Returns None if training did not change the probe's log-probabilities. Tokens that prompts have in common,
     such as a system prompt, count once.
     """
     prefixes = [tuple(ids[:end]) for ids in probe.prompts for end in range(2, len(ids) + 1)]
@@ -96,11 +95,10 @@ def is_within_rounding(probe: Probe, first: Sequence[float], second: Sequence[fl
 def compare_with_files(
     probe: Probe, log_probs: Sequence[float], expected: Sequence[float], *, is_fp32: bool
 ) -> Comparison:
-    """Decides whether the log-probabilities of an engine are those of a folder.
+    """Decides whether an engine's log-probabilities match a folder's.
 
-    expected: `probe.written`, or `probe.base` for the base model of an adapter.
-    is_fp32: whether the engine
-    computes in fp32.
+    expected: `probe.written`, or `probe.base` for an adapter's base model.
+    is_fp32: whether the engine computes in fp32.
     """
     difference = compute_rms_distance(log_probs, expected)
     if not np.isfinite(difference):
@@ -110,19 +108,21 @@ def compare_with_files(
     text = f"the log-probabilities differ by {difference:.2g} nats"
     if abs(offset.value) > max(limits.other_fraction, 4 * offset.error):
         side = "less" if offset.value < 0 else "more"
-        return Comparison("no", difference, f"{text}, and have {abs(offset.value):.0%} {side} of the training's change")
+        return Comparison(
+            "no", difference, f"{text}, and have {abs(offset.value):.0%} {side} of the fine-tuning update"
+        )
     if difference > limits.other_distance:
         return Comparison("no", difference, f"{text}, more than rounding explains")
     if difference > limits.same_distance or abs(offset.value) > max(limits.same_fraction, 3 * offset.error):
-        return Comparison("cannot tell", difference, f"{text}, which can be rounding or similar weights")
+        return Comparison("cannot tell", difference, f"{text}, which could be rounding or similar weights")
     return Comparison("yes", difference, f"the log-probabilities agree within {difference:.2g} nats")
 
 
 def compare_with_trainer(probe: Probe, log_probs: Sequence[float], *, is_fp32: bool) -> Comparison:
-    """Decides whether log-probabilities are those of the trained model: the engine has the files of the probe, these
-    files have what the training has changed, and the change is large enough to be recognized.
+    """Decides whether log-probabilities come from the trained model. The engine must have loaded the probe's files, the
+    files must preserve the fine-tuning update, and the update must be large enough to detect.
 
-    If the training has continued an adapter, this must hold for the change since then too.
+    If the run continued an adapter, the same must hold for the update since then.
     """
     comparison = _compare_with_change(probe, log_probs, is_fp32=is_fp32)
     if comparison.verdict == "no" or not probe.start:
@@ -139,23 +139,23 @@ def _compare_with_change(probe: Probe, log_probs: Sequence[float], *, is_fp32: b
         return comparison
     fraction = measure_change_fraction(probe, log_probs, probe.base)
     if fraction and fraction.value < min(0.5, 1 - 2 * fraction.error):
-        return Comparison("no", difference, "the log-probabilities are nearer to the training's start than to its end")
+        return Comparison("no", difference, "the log-probabilities are closer to the start of training than its end")
     if probe.kept_ratio is not None and probe.kept_ratio < MIN_KEPT_RATIO:
-        text = f"the exported files keep only {probe.kept_ratio:.0%} of the training's change"
+        text = f"the exported files keep only {probe.kept_ratio:.0%} of the fine-tuning update"
         if not probe.is_quantized:
             return Comparison("no", difference, f"{text}. Set export.dtype=auto")
         # Quantization adds noise.
         is_certain = fraction is not None and probe.kept_ratio + 2 * fraction.error < MIN_KEPT_RATIO
         return Comparison("no" if is_certain else "cannot tell", difference, f"{text}. Choose a more precise type")
     if not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
-        return Comparison("no", difference, "the exported files give other log-probabilities than the trainer")
+        return Comparison("no", difference, "the export's log-probabilities differ from the trainer's")
     if fraction is None:
-        return Comparison("cannot tell", difference, "the training has not changed the log-probabilities of the probe")
+        return Comparison("cannot tell", difference, "training did not change the probe's log-probabilities")
     if probe.kept_ratio is None:
-        return Comparison("cannot tell", difference, "the rounding of the exported files hides the training's change")
+        return Comparison("cannot tell", difference, "rounding in the exported files hides the fine-tuning update")
     change = compute_rms_distance(probe.trained, probe.base)
     if difference > _MAX_RELATIVE_DISTANCE * change:
-        text = f"the server rounds by {difference:.2g} nats, and the training has changed only {change:.2g}"
+        text = f"the server's rounding error is {difference:.2g} nats, and the fine-tuning update is only {change:.2g}"
         return Comparison("cannot tell", difference, text)
     return comparison
 

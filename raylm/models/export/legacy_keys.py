@@ -1,7 +1,7 @@
-"""Adds the keys that transformers 4 reads to the configuration files that transformers 5 has written.
+"""Keeps config files written by Transformers 5 readable by Transformers 4.
 
-transformers 4 would silently use defaults for them, such as the base 10,000 for rotary positions or 128 experts. The
-renamed keys are found by comparing the written file with that of the base model, so no family needs a list of them.
+Without the old keys, Transformers 4 silently uses defaults, such as a RoPE base of 10,000 or 128 experts. Renamed keys
+are found by comparing against the base model's file, so no per-family list is needed.
 """
 
 import dataclasses
@@ -19,7 +19,7 @@ JsonObject = dict[str, Any]
 
 
 def add_tokenizer_keys(written: JsonObject) -> None:
-    """Changes the content of tokenizer_config.json, so that transformers 4 can load the tokenizer."""
+    """Changes the content of tokenizer_config.json, so that Transformers 4 can load the tokenizer."""
     for key in ("backend", "is_local", "local_files_only"):
         written.pop(key, None)
     if isinstance(written.get("extra_special_tokens"), list):
@@ -32,7 +32,7 @@ def add_config_keys(written: JsonObject, base: Mapping[str, Any], hf_config: "Pr
     """Adds older keys to the content of config.json, with the values of the written model.
 
     base: content of config.json of the model that was loaded; may be empty.
-    hf_config: the transformers configuration that was written, or None if the file is a copy.
+    hf_config: the Transformers configuration that was written, or None if the file is a copy.
     """
     _add_rope(written)
     if hf_config is not None:
@@ -72,7 +72,7 @@ def _add_renamed(written: JsonObject, base: Mapping[str, Any], hf_config: "PreTr
 
 
 def _copy_from_text_config(written: JsonObject, base: Mapping[str, Any]) -> None:
-    """Restores the keys that transformers 5 moves into `text_config`, and updates copies that the base has of them."""
+    """Restores the keys that Transformers 5 moves into `text_config`, and updates copies that the base has of them."""
     base_text = base.get("text_config") or {}
     for key, value in (written.get("text_config") or {}).items():
         if key not in base or key.startswith("_") or key in ("model_type", "dtype"):
@@ -83,7 +83,7 @@ def _copy_from_text_config(written: JsonObject, base: Mapping[str, Any]) -> None
 
 
 def _set_if_equivalent(written: JsonObject, key: str, value: JsonValue, config_class: "type[PreTrainedConfig]") -> None:
-    """Sets a key unless transformers 5 would then load another configuration, which shows that the value is stale."""
+    """Sets a key unless Transformers 5 would then load another configuration, which shows that the value is stale."""
     before = _try_load_config(config_class, written)
     after = _try_load_config(config_class, {**written, key: value})
     if before is None or after is None:
@@ -102,7 +102,7 @@ def _try_load_config(config_class: "type[PreTrainedConfig]", content: Mapping[st
 
 
 def _decode_float(content: JsonObject) -> JsonObject | float:
-    """Decodes special floats: transformers 5 writes infinity as {"__float__": "Infinity"}."""
+    """Decodes special floats: Transformers 5 writes infinity as {"__float__": "Infinity"}."""
     return float(content["__float__"]) if "__float__" in content else content
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def compute_probe_log_probs(
     model: "PreTrainedModel | PeftModel", prompts: Sequence[Sequence[int]], *hooks: AbstractContextManager[None]
 ) -> list[float]:
-    """Returns the log-probability of each token of the prompts except the first ones, in nats, computed in fp32.
+    """Returns the log-probability of every token after each prompt's first, in nats, computed in fp32.
 
     hooks: context managers of this module, which change or observe the forward pass.
     """

@@ -1,6 +1,6 @@
-"""The number of layers for multi-token prediction (MTP) in the configuration of a model.
+"""Keeps a model config's multi-token prediction (MTP) layer count in sync with its files.
 
-transformers does not load these layers, but vLLM does for `speculation.method=mtp`. It fails during its start if
+Transformers does not load these layers, but vLLM does for `speculation.method=mtp`. It fails at startup if
 config.json counts layers that the files lack.
 """
 

@@ -1,4 +1,4 @@
-"""The file verify.json of an exported model or adapter: what the trainer has computed for a few fixed prompts.
+"""The probe (verify.json) records the trainer's outputs on a few fixed prompts, to verify an exported model or adapter.
 
 The prompts come with raylm, so the file reveals no training data. It is uploaded with the model, so it has no paths.
 read_back.py writes it, and comparison.py compares a server with it.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 PROBE_FILE = "verify.json"
 MIN_KEPT_RATIO = 0.9
-"""Fraction of the training's change below which a model does not count as the trained one."""
+"""Fraction of the fine-tuning update below which a model does not count as the trained one."""
 _CONVERSATIONS = (
     ("What is the capital of France?", "The capital of France is Paris."),
     (
@@ -73,13 +73,13 @@ class Probe:
     """The content of verify.json. Log-probabilities are in nats, for each token of `prompts` except the first ones."""
 
     prompts: list[list[int]]
-    """Token ids. Empty if the model has no log-probabilities, as a reward model."""
+    """Token ids. Empty if the model has no log-probabilities, like a reward model."""
     trained: list[float]
     """Log-probabilities of the trained weights, before they were merged, rounded or written."""
     base: list[float]
     """Log-probabilities of the base model, without an adapter."""
     start: list[float] = field(default_factory=list)
-    """Log-probabilities with the adapter that the training has continued. Empty if it has started from the base."""
+    """Log-probabilities with the adapter that the run continued from. Empty if it started from the base model."""
     run: str = ""
     """Name of the run directory."""
     started: float = 0.0
@@ -88,7 +88,7 @@ class Probe:
     written: list[float] = field(default_factory=list)
     """Log-probabilities that were read back from the files of this folder."""
     kept_ratio: float | None = None
-    """Fraction of the training's change that these files keep, from 0 to 1. None if it is unknown."""
+    """Fraction of the fine-tuning update that these files keep, from 0 to 1. None if it is unknown."""
     dtype_ratios: dict[str, float] = field(default_factory=dict)
     """Fraction that remains if the trained weights are cast to `bf16` or `fp16`, or an adapter is computed in it. 0 if
     the model cannot run in the type."""
@@ -98,7 +98,7 @@ class Probe:
     """Whether these files are quantized."""
     encodings: list[Encoding] = field(default_factory=list)
     template: str = ""
-    """`digest_template` of the training's chat template."""
+    """`digest_template` of the chat template used in training."""
     system: str | None = None
     """The default system prompt that the export added to this template."""
 
@@ -150,7 +150,7 @@ def read_probe(folder: AnyPath) -> Probe | None:
 
 
 def parse_probe(content: bytes) -> Probe:
-    """Parses a verify.json. A damaged file, or one of another program, gives an empty probe."""
+    """Parses a verify.json. Returns an empty probe if the file is damaged or comes from another program."""
     try:
         values = json.loads(content)
         encodings = [Encoding(**encoding) for encoding in values["encodings"]]
@@ -160,7 +160,7 @@ def parse_probe(content: bytes) -> Probe:
 
 
 def digest_probe(probe: Probe | None) -> str:
-    """Returns a digest that changes with each export of other weights. Empty for None."""
+    """Returns a digest that changes whenever different weights are exported. Empty for None."""
     return hashlib.sha256(repr((probe.base, probe.trained)).encode()).hexdigest()[:16] if probe else ""
 
 

@@ -1,10 +1,10 @@
-"""Reads written models back, measures which fraction of the training's change they keep, and writes their verify.json.
+"""Reloads exported models, measures how much of the fine-tuning update they keep, and writes their verify.json.
 
-A change below half the spacing of bf16 values is rounded away, so a short or gentle run can lose most of it in the
-dtype of its base model. All models here are memory-mapped, and run one decoder block at a time.
+Updates smaller than half the gap between bf16 values are rounded away, so a short or gentle run can lose most of its
+update in the base model's dtype. All models here are memory-mapped and run one decoder block at a time.
 
-A forward pass of a large model takes minutes on a CPU, so an ordinary export needs only four: the trained model, its
-base, the written model, and one that rounds as a 16-bit engine does.
+A large model's forward pass takes minutes on a CPU, so a typical export runs only four: the trained model, its base,
+the saved model, and a pass that simulates a 16-bit engine's rounding.
 """
 
 import copy
@@ -78,7 +78,7 @@ class TrainedModel:
 
 @dataclass(frozen=True, slots=True)
 class WrittenModel:
-    """The dtype of an export (bf16, fp16 or fp32), and the fraction of the training's change that it keeps."""
+    """The dtype of an export (bf16, fp16 or fp32), and the fraction of the fine-tuning update that it keeps."""
 
     dtype: str
     kept_ratio: float | None
@@ -94,14 +94,14 @@ def export_and_read_back(
     setting: str,
     end_tokens: Sequence[str],
 ) -> WrittenModel:
-    """Writes a model with its verify.json, and logs the fraction of the training's change that it keeps, and how its
-    tensors differ from those of the base.
+    """Writes a model and its verify.json. Logs the kept share of the fine-tuning update and how its tensors differ from
+    the base model's.
 
     may_widen: write the smallest wider dtype if `dtype` keeps less than MIN_KEPT_RATIO.
     setting: the option that selects the dtype, without its value, for messages.
 
     For the other arguments and for errors, see `export_model`. Also raises ModelError, and does not replace `target`,
-    if transformers cannot load the written files.
+    if Transformers cannot load the written files.
     """
     requested = next(name for name, known in DTYPES.items() if known == dtype)
     fractions = _predict_fractions(trained, requested)
@@ -122,7 +122,7 @@ def export_and_read_back(
         replace(probe, dtype_ratios=fractions).write(scratch)
     size = f"{sum(file.stat().st_size for file in target.glob('*.safetensors')) / 1e6:,.1f} MB"
     if name != requested:
-        message = "%s is written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
+        message = "%s was written in %s (%s), because %s would keep only %s. To get %s anyway, set %s%s."
         logger.info(
             message, target, name, size, requested, _describe(fractions[requested]), requested, setting, requested
         )
@@ -133,7 +133,7 @@ def export_and_read_back(
 
 
 def read_back_adapter(trained: TrainedModel, base: "PreTrainedModel", folder: Path, name: str) -> Probe:
-    """Writes and returns the verify.json of an adapter folder, and logs the kept fraction of the training's change.
+    """Writes and returns the verify.json of an adapter folder, and logs the kept fraction of the fine-tuning update.
 
     trained: its `model` has the adapter's layers.
     base: the model without the adapter.
@@ -175,14 +175,14 @@ def read_back_derived(source: Path, folder: Path, model: "PreTrainedModel") -> f
 
     model: loaded from the files in `folder`, on the CPU.
 
-    Logs and returns the fraction of the training's change that it keeps: 1 is all of it, 0 is the base model. Returns
+    Logs and returns the fraction of the fine-tuning update that it keeps: 1 is all of it, 0 is the base model. Returns
     None and logs the reason if the fraction is unknown.
     """
     (folder / PROBE_FILE).unlink(missing_ok=True)
     probe = read_probe(source)
     reason = probe.explain_unusable() if probe else f"it has no {PROBE_FILE}"
     if probe is None or reason:
-        logger.info("%s: the fraction of a training's change cannot be measured, because %s.", source, reason)
+        logger.info("%s: cannot measure how much of the fine-tuning update is kept, because %s.", source, reason)
         return None
     probe = _add_log_probs(replace(probe, is_quantized=True, dtype_ratios={}, rounding=0.0), model)
     probe = replace(probe, kept_ratio=_estimate_kept_fraction(probe))
@@ -210,14 +210,12 @@ def load_memory_mapped(config: ModelConfig, scratch: Path | None, *, scores: boo
 
 @contextmanager
 def warn_if_unreadable(name: str | Path) -> Iterator[None]:
-    """Logs an error of the block as a warning. Not every model that can be trained can run on this machine's CPU, and a
-    model without a check is better than none."""
+    """Downgrades errors in the block to warnings. Not every trainable model can run on this machine's CPU, and an
+    unchecked export is better than none."""
     try:
         yield
     except Exception as error:
-        logger.warning(
-            "%s cannot be compared with the trainer, also not by `raylm verify`: %s", name, first_line(error)
-        )
+        logger.warning("%s cannot be compared with the trainer, even by `raylm verify`: %s", name, first_line(error))
 
 
 def _predict_fractions(trained: TrainedModel, dtype: str) -> dict[str, float]:
@@ -274,7 +272,7 @@ def _check_loadable(config: ModelConfig, target: Path, *, scores: bool) -> None:
         kept = target.with_name(f"{target.name}.unreadable")
         shutil.rmtree(kept, ignore_errors=True)
         Path(config.path).rename(kept)
-        problem = f"is not written, because transformers cannot load the new files: {first_line(error)}"
+        problem = f"was not written, because Transformers cannot load the new files: {first_line(error)}"
         raise ModelError(str(target), problem, f"They are in {kept}.") from None
 
 
@@ -339,15 +337,15 @@ def _log_kept_fraction(name: str, probe: Probe, remedy: str = "") -> None:
     numbers = f"differs from the trainer by {error:.2g} nats per token, and the base by {change:.2g}"
     if probe.kept_ratio is None:
         details = f": it {numbers}" if probe.written else ""
-        logger.warning("%s: its fraction of the training's change cannot be measured%s.", name, details)
+        logger.warning("%s: cannot measure how much of the fine-tuning update is kept%s.", name, details)
     elif probe.kept_ratio < MIN_KEPT_RATIO:
         logger.warning("%s", f"{name} keeps only {_describe(probe.kept_ratio)}. {remedy}".strip())
     else:
         details = f" It {numbers}." if probe.is_quantized else ""
         logger.info("%s keeps %s.%s", name, _describe(probe.kept_ratio), details)
     if probe.written and not probe.is_quantized and not is_within_rounding(probe, probe.written, probe.trained):
-        logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will refuse it.", name, numbers)
+        logger.warning("%s %s. Rounding cannot explain this, so `raylm verify` will reject it.", name, numbers)
 
 
 def _describe(fraction: float) -> str:
-    return f"{format_percent(fraction)} of the training's change"
+    return f"{format_percent(fraction)} of the fine-tuning update"

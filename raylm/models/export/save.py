@@ -1,6 +1,6 @@
-"""Writes models and adapters to folders that transformers and vLLM can load.
+"""Writes models and adapters to folders that Transformers and vLLM can load.
 
-`check_savable` finds files that cannot be written before a run starts.
+`check_savable` catches unsavable files before a run starts.
 """
 
 import copy
@@ -39,8 +39,8 @@ def export_model(
 
     If the base model has no sampling settings, the export gets DEFAULT_SAMPLING.
 
-    end_tokens: special tokens that end assistant turns in training. Generation stops at them and at those of the base.
-    weights: replace those of the model, see `write_model`.
+    end_tokens: special tokens that end assistant turns in training. Generation stops at these and the base model's.
+    weights: used instead of the model's own; see `write_model`.
 
     Raises ModelError if a weight becomes infinite in `dtype`.
     """
@@ -61,15 +61,15 @@ def _set_for_inference(
             generation_config.update(**DEFAULT_SAMPLING)
         generation_config.eos_token_id = _collect_end_token_ids(tokenizer, model, end_tokens)
         model.generation_config = generation_config
-    else:  # a reward model: transformers needs this id to find the last token of a padded sequence
+    else:  # a reward model: Transformers needs this id to find the last token of a padded sequence
         model.config.pad_token_id = _choose_reward_pad_token_id(tokenizer)
 
 
 def export_adapter(peft_model: "PeftModel", tokenizer: "PreTrainedTokenizerBase", target: Path) -> None:
-    """Writes a PEFT adapter with the tokenizer of its training. It names the commit of a hub model as its base."""
+    """Writes a PEFT adapter and its training tokenizer. A base model from the Hub is pinned to its commit."""
     peft_model.active_peft_config.revision = get_loaded_commit(peft_model.get_base_model().config)
     with write_model_folder(target) as scratch:
-        # New tokens are part of the adapter. By default, PEFT would look up the base model on the hub.
+        # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card
         save_tokenizer(tokenizer, peft_model.get_base_model(), scratch)
@@ -94,11 +94,11 @@ def check_savable(name: str, *writers: Callable[[Path], tuple[str, ...] | None])
                 write(Path(folder))
             except Exception as error:  # each class writes its own files
                 problem = f"its files can be loaded but not saved: {first_line(error)}"
-                raise ModelError(name, problem, "Correct the file in the model's folder.") from None
+                raise ModelError(name, problem, "Fix the file in the model's folder.") from None
 
 
 def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False) -> torch.dtype:
-    """Returns the data type for `export.dtype`. `auto`: that of the base model. scores: it is for a reward model."""
+    """Resolves `export.dtype`, where `auto` means the base model's dtype. scores: whether it's a reward model."""
     if name != "auto":
         return DTYPES[name]
     if scores:  # rounding to bf16 would change scores noticeably
@@ -107,7 +107,7 @@ def resolve_export_dtype(name: str, config: ModelConfig, *, scores: bool = False
 
 
 def _choose_reward_pad_token_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
-    """Returns the id of the padding token, or None if conversations end with it. In that case, transformers would use
+    """Returns the id of the padding token, or None if conversations end with it. In that case, Transformers would use
     the score of an earlier token. Without the id, it raises an error for padded sequences."""
     chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
     text = f"a{tokenizer.eos_token}"

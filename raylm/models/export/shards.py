@@ -1,4 +1,4 @@
-"""Writes the weights of a model one file at a time, so the full model need not be in memory."""
+"""Writes model weights one shard at a time, so the full model never has to fit in memory."""
 
 import json
 import re
@@ -34,7 +34,7 @@ NUM_SHARDS = 20
 def write_model(
     model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], folder: Path, dtype: torch.dtype
 ) -> None:
-    """Writes a model in the form of its base's files (base_files.py), with other weights than its own, cast to `dtype`.
+    """Writes a model using the given weights, cast to `dtype`, in its base model's file layout (base_files.py).
 
     weights: see `convert_to_stored_tensors`. Raises ModelError if one of them becomes infinite in `dtype`.
     """
@@ -61,7 +61,7 @@ def _set_config_dtype(hf_config: "PreTrainedConfig", dtype: torch.dtype) -> None
 
 
 def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, *, num_bytes: int) -> None:
-    """Writes safetensors files and their index, with the names that transformers uses.
+    """Writes safetensors files and their index, with the names that Transformers uses.
 
     num_bytes: approximate size of all tensors. Keeps only the tensors of one file in memory.
     """
@@ -103,10 +103,9 @@ def _group_into_shards(tensors: Iterable[tuple[str, Tensor]], limit: int) -> Ite
 def convert_to_stored_tensors(
     model: "PreTrainedModel | PeftModel", weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype
 ) -> Iterator[tuple[str, Tensor]]:
-    """Converts weights to the names and shapes in the files of the model, and to `dtype`. Those of `get_fp32_names` are
-    converted to fp32.
+    """Converts weights to their on-disk names and shapes, and casts them to `dtype` (fp32 for `get_fp32_names`).
 
-    transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
+    Transformers fuses the experts of some models when it loads them. They are split again, one decoder block at a time.
     weights: with the names of the modules, and the weights of a block in sequence.
     """
     unwrapped = unwrap_model(model)
@@ -145,7 +144,7 @@ def _check_range(
 
 
 def _revert_conversion(model: "PreTrainedModel", weights: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """Yields weights under their keys in the model's files. transformers alone would keep a prefix that it has added,
+    """Yields weights under their keys in the model's files. Transformers alone would keep a prefix that it has added,
     such as `transformer.` for GPT-2."""
     from transformers.core_model_loading import revert_weight_conversion
 
@@ -157,7 +156,7 @@ def _revert_conversion(model: "PreTrainedModel", weights: Mapping[str, Tensor]) 
 def iterate_merged_tensors(peft_model: "PeftModel", device: torch.device | None = None) -> Iterator[tuple[str, Tensor]]:
     """Merges the adapters and the trainable tokens of a PEFT model, and yields one weight at a time.
 
-    Names are those of the base model. Modules in `modules_to_save` replace those of the base.
+    Uses the base model's names. Modules in `modules_to_save` replace the originals.
     device: where weights are merged, by default where they are. Weights without an adapter aren't moved.
     """
     from peft.tuners.tuners_utils import BaseTunerLayer

@@ -1,8 +1,8 @@
-"""Measures in the weights which fraction of a training's change remains after rounding.
+"""Measures how much of the fine-tuning update survives rounding, directly from the weights.
 
-The fraction of a tensor is the projection of its remaining change on its trained change, so random errors add nothing
-to it. Tensors count by their number of changed elements, so a few large changes, such as the embeddings of new tokens,
-cannot hide the loss of many small ones. Unlike log-probabilities, this measure does not depend on prompts.
+Each tensor's remaining update is projected onto its trained update, so random errors contribute nothing. Tensors are
+weighted by their number of changed elements, so a few large changes, such as new token embeddings, can't mask the loss
+of many small ones. Unlike log-probabilities, this measure doesn't depend on prompts.
 """
 
 import math

@@ -128,7 +128,7 @@ def check_new_tokens(hf_config: "PreTrainedConfig", name: str) -> range:
 
 
 def untie_adapted(model: "PeftModel") -> None:
-    """Separates tied weights of the embedding and the output layer of a PEFT model if either has LoRA.
+    """Unties a PEFT model's embedding and output layer if either has a LoRA adapter.
 
     Otherwise, merging would add the update of one layer to the other one too.
     """
@@ -156,7 +156,7 @@ def _list_trainable_token_layers(model: "PreTrainedModel") -> list[str]:
     if getattr(model.get_output_embeddings(), "bias", None) is not None:
         raise ModelError(
             model.name_or_path,
-            "its output layer has a bias, so single tokens cannot be trained.",
+            "its output layer has a bias, so individual tokens cannot be trained.",
             "Set training.method=full, or lora.trainable_tokens=false without lora.trainable_token_indices.",
         )
     return list_embedding_layers(model)
@@ -189,8 +189,8 @@ def _check_token_indices(model: "PreTrainedModel", config: LoraConfig) -> None:
         return
     vocab_size = model.config.get_text_config().vocab_size
     if max(config.trainable_token_indices) >= vocab_size:
-        problem = f"{max(config.trainable_token_indices)} is not a token of the model, which has {vocab_size} tokens."
-        raise ModelError("lora.trainable_token_indices", problem, "Correct or remove it.")
+        problem = f"{max(config.trainable_token_indices)} is out of range for the model, which has {vocab_size} tokens."
+        raise ModelError("lora.trainable_token_indices", problem, "Fix or remove it.")
     _list_trainable_token_layers(model)
 
 
@@ -198,4 +198,4 @@ def _check_modules_to_save(model: "PreTrainedModel", config: LoraConfig) -> None
     names = [name for name, _ in model.named_modules()]
     for target in config.modules_to_save:
         if not any(matches_target(name, [target]) for name in names):
-            raise ModelError("lora.modules_to_save", f"{target} matches no module of the model.")
+            raise ModelError("lora.modules_to_save", f"{target} matches no module in the model.")

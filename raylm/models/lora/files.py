@@ -1,9 +1,9 @@
-"""Reads adapter folders without loading weights, and checks whether vLLM can serve them and raylm can train them.
+"""Checks whether vLLM can serve an adapter and raylm can train it, without loading its weights.
 
-vLLM reports some errors only in a forward pass, or never. It copies matrices that are too small into a part of larger
-ones, and ignores full embeddings and modules that the base lacks. So the names and shapes in the header of the
-safetensors file are compared with those of the base. The cost: vLLM could serve some adapters on embeddings, output
-layers and fused experts, but they must be merged.
+vLLM reports some errors only during a forward pass, or not at all: it copies undersized matrices into larger ones, and
+ignores full embeddings and modules missing from the base. So we check the names and shapes in the safetensors header
+against the base model. As a result, adapters on embeddings, output layers and fused experts must be merged, even though
+vLLM could serve some of them.
 """
 
 import json
@@ -52,7 +52,7 @@ _FEATURES = {
 }
 
 _VISION = re.compile(r"\b(\w*(vision|audio|projector)\w*|visual|image_tower|connector)\.")
-"""Matches the names of modules outside the text decoder, which differ between versions of transformers."""
+"""Matches the names of modules outside the text decoder, which differ between versions of Transformers."""
 _WITHOUT_LORA = (
     *("BloomFor", "Cohere2Moe", "Dbrx", "FalconFor", "FalconMamba", "GPT2", "GPTJ", "Gemma3n", "LlavaOnevision"),
     *("Mamba", "StableLm", "Zamba2"),
@@ -114,7 +114,7 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
     config = folder / CONFIG_FILE
     weights = folder / WEIGHTS_FILE
     if not config.is_file():
-        remedy = "Use the folder of a PEFT adapter, such as RUN/adapter."
+        remedy = "Use a PEFT adapter folder, such as RUN/adapter."
         raise ModelError(where, f"has no {CONFIG_FILE}, so it is not an adapter folder.", remedy)
     if not weights.is_file():
         if any((folder / file).is_file() for file in PICKLE_FILES):
@@ -126,7 +126,7 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
 
 
 def check_adapter_folder(folder: str, model: str) -> int:
-    """Checks that vLLM can serve an adapter with `model`, a folder or hub id. Returns its rank. Raises
+    """Checks that vLLM can serve an adapter with `model`, a folder or Hub id. Returns its rank. Raises
     ModelError."""
     check_not_merged(folder, model)
     config, shapes = read_adapter(locate_adapter(folder), folder)
@@ -134,7 +134,7 @@ def check_adapter_folder(folder: str, model: str) -> int:
 
 
 def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
-    """Replaces the `lora` settings by those of the adapter that training continues.
+    """Takes the `lora` settings from the adapter that training continues from.
 
     Raises ModelError if raylm cannot train the adapter, or if a setting contradicts it.
     """
@@ -167,7 +167,9 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
         comparable = tuple(sorted(value)) if isinstance(value, tuple) else value
         if comparable != settings[key] and not (value == "auto" and settings[key]):
             shown = list(settings[key]) if isinstance(settings[key], tuple) else settings[key]
-            raise ModelError(f"lora.{key}", f"{value} contradicts {where}, which has {shown}.", "Remove the setting.")
+            raise ModelError(
+                f"lora.{key}", f"{value} conflicts with {where}, which has {shown}.", "Remove the setting."
+            )
     if config.dropout and adapter_config.get("target_parameters"):
         raise ModelError("lora.dropout", f"PEFT does not support it for the experts of {where}.", "Set lora.dropout=0.")
     if "dropout" not in config.model_fields_set:
@@ -195,7 +197,7 @@ def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str
         ignored += ("target_parameters",)
     problem = _describe_extra_feature(config, ignored=ignored)
     if base and not problem:
-        problem = f"contains a weight of the base ({base})"
+        problem = f"contains a base model weight ({base})"
     if problem:
         raise ModelError(where, f"{problem}, which raylm does not train.", TRAIN_ON_MERGED)
 
@@ -226,22 +228,22 @@ def check_servable(
     all_pairs = _pair_matrices(tensors, where)
     pairs = {name: pair for name, pair in all_pairs.items() if not _VISION.search(name)} or all_pairs
     if len(pairs) < len(all_pairs):  # text-only training with PEFT also adds them, and does not change them
-        logger.warning("%s: vLLM ignores its part for the vision tower. If it was trained on images, merge it.", where)
+        logger.warning("%s: vLLM ignores its vision tower weights. If it was trained on images, merge it.", where)
     rank = max(_check_module(config, name, pair, where, linear) for name, pair in pairs.items())
     if linear is None:
         logger.warning(
-            "%s: its names and shapes are not checked, because the linear modules of the base are unknown, as for a "
+            "%s: its names and shapes are not checked, because the base model's linear modules are unknown, as for a "
             "model with its own code. vLLM ignores modules that the base lacks, so test this adapter's output.",
             where,
         )
     warn_about_layers(pairs, linear or (), where)
     if round_up_lora_rank(rank) is None:
-        raise ModelError(where, f"its rank {rank} is above {SERVABLE_RANKS[-1]}, the maximum of vLLM.", _MERGE)
+        raise ModelError(where, f"its rank {rank} exceeds vLLM's maximum of {SERVABLE_RANKS[-1]}.", _MERGE)
     if max_rank is not None and rank > max_rank:
         raise ModelError(
             where,
-            f"its rank {rank} is above the {max_rank} that the server was started with.",
-            f"Start it with max_lora_rank={rank}, or merge the adapter.",
+            f"its rank {rank} exceeds the server's limit of {max_rank}.",
+            f"Restart it with max_lora_rank={rank}, or merge the adapter.",
         )
     return rank
 
@@ -251,43 +253,41 @@ def check_not_merged(folder: str, model: str) -> None:
     export = parse_path(model)
     adapter = parse_path(folder)
     if (export.name, adapter.name) == ("export", "adapter") and export.parent == adapter.parent:
-        problem = f"is already part of {model}, into which the run has merged it."
-        raise ModelError(
-            folder, problem, "Use the exported model alone, or the adapter with the base model of the run."
-        )
+        problem = f"is already merged into {model}."
+        raise ModelError(folder, problem, "Use the exported model alone, or the adapter with the run's base model.")
 
 
 def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: str) -> None:
-    """Warns if an adapter changes a module in some decoder blocks and not in others, as that of a smaller model does.
+    """Warns if an adapter covers a module in only some decoder blocks, which suggests it's for a smaller model.
 
     adapted, linear: names of the modules with an adapter, and of all linear ones.
     """
     kinds = {re.sub(r"\.\d+\.", ".", name) for name in adapted}
     missing = [name for name in linear if name not in adapted and re.sub(r"\.\d+\.", ".", name) in kinds]
     if missing:
-        logger.warning("%s has nothing for %s. Was it trained on a smaller model?", where, missing[0])
+        logger.warning("%s has no weights for %s. Was it trained on a smaller model?", where, missing[0])
 
 
 def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
-    """Raises ModelError if vLLM has no LoRA for a model, a folder or hub id. engine: vLLM's arguments."""
+    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub id). engine: vLLM's arguments."""
     for name in read_config_json(model).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
 
 
 def check_cpu_lora_support(model: str) -> None:
-    """Raises ModelError if vLLM has no LoRA on CPUs for a model, a folder or hub id. With experts, it would call a
-    kernel for GPUs, even for an adapter that changes only attention."""
+    """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub id). With experts, it would
+    call a GPU kernel, even for an attention-only adapter."""
     if has_experts(read_config_json(model)):
-        raise ModelError(model, "has experts, with which vLLM cannot use an adapter on CPUs.", _MERGE)
+        raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", _MERGE)
 
 
 def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
-    model: folder or hub id. Modules whose weights have another name in the files of the model have both names: adapters
-    from older versions of transformers use the second one, and vLLM knows both. Experts are included if the files have
-    a matrix for each. Returns None if transformers cannot build the model from the configuration.
+    model: folder or Hub id. Modules whose weights have another name in the model's files have both names: adapters
+    from older versions of Transformers use the second one, and vLLM knows both. Experts are included if the files have
+    a matrix for each. Returns None if Transformers cannot build the model from the configuration.
     """
     import torch
     from transformers.core_model_loading import revert_weight_conversion
@@ -363,11 +363,11 @@ def _check_module(
     b_shape = pair["B"]
     rank = _get_module_rank(config, name)
     if len(a_shape) != 2 or len(b_shape) != 2 or math.prod((*a_shape, *b_shape)) == 0:
-        raise ModelError(where, f"the matrices of {name} have the shapes {a_shape} and {b_shape}.", _COPY)
+        raise ModelError(where, f"the matrices of {name} have shapes {a_shape} and {b_shape}.", _COPY)
     if rank is None or a_shape[0] != b_shape[1] or a_shape[0] != rank:
         raise ModelError(
             where,
-            f"the matrices of {name} have the ranks {a_shape[0]} and {b_shape[1]}, but {CONFIG_FILE} says {rank}.",
+            f"the matrices of {name} have ranks {a_shape[0]} and {b_shape[1]}, but {CONFIG_FILE} says {rank}.",
             _COPY,
         )
     if linear is None and not name.endswith("lm_head"):

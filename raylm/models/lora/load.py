@@ -66,13 +66,13 @@ def load_peft_adapter(
             loaded = peft_model.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         problem = f"does not fit {name}: {' '.join(str(error).split())[:200]}"
-        raise ModelError(str(folder), problem, "Give the base model it was trained on.") from None
+        raise ModelError(str(folder), problem, "Use the base model it was trained on.") from None
     if loaded.unexpected_keys:
         unused = loaded.unexpected_keys
         problem = f"does not fit {name}, which has no module for {len(unused)} of its tensors, such as {unused[0]}."
-        raise ModelError(str(folder), problem, "Give the base model it was trained on, or rename the tensors.")
+        raise ModelError(str(folder), problem, "Use the base model it was trained on, or rename the tensors.")
     if loaded.missing_keys:
-        raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} asks for.")
+        raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} requires.")
     use_low_rank_products(peft_model)
     modules = dict(peft_model.named_modules())
     tuned = [name for name, module in modules.items() if isinstance(module, BaseTunerLayer)]
@@ -94,13 +94,13 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     if is_reward_model and not is_reward_adapter:
         raise ModelError(
             str(folder),
-            "is an adapter of a language model, and the run trains a reward model.",
+            "is an adapter for a language model, but the run trains a reward model.",
             "Merge it with raylm adapter merge, set model.path to the result, and remove lora.adapter.",
         )
     if is_reward_adapter and not is_reward_model:
         raise ModelError(
             str(folder),
-            "is an adapter of a reward model, and the run trains a language model.",
+            "is an adapter for a reward model, but the run trains a language model.",
             "Set objective.name=reward, or use another adapter.",
         )
     peft_config.lora_dropout = config.dropout
@@ -142,7 +142,7 @@ def load_base_with_adapter(
 def merge_and_verify(peft_model: "PeftModel", name: str) -> "PreTrainedModel":
     """Merges an adapter into its base in place, and returns the model.
 
-    Raises ModelError if its logits differ from those before merging. name: the adapter, for messages.
+    Raises ModelError if merging changes the logits. name: the adapter, for messages.
     """
     choices = ExpertChoices()  # merging changes the rounding, which could send a token to other experts
     with choices.reuse(prepare_routers(peft_model)):

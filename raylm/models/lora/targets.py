@@ -1,4 +1,4 @@
-"""Selects the modules and experts that get adapters, and translates them into the settings of PEFT.
+"""Selects the modules and experts that get adapters, and translates them into PEFT settings.
 
 In many mixture-of-experts models, PEFT takes each target that ends in `gate_proj`, `up_proj` or `down_proj` to mean the
 routed experts, even if it names a shared expert or a dense layer. Such modules are passed to PEFT as parameters
@@ -85,12 +85,12 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
 
 
 def check_adapted(peft_model: "PeftModel", targets: LoraTargets) -> None:
-    """Raises ModelError if PEFT has adapted other parameters than those that were requested."""
+    """Raises ModelError if the parameters that PEFT adapted aren't the requested ones."""
     adapted = set(peft_model.base_model.targeted_parameter_names)
     if adapted != targets.parameter_names:
         name = min(adapted ^ targets.parameter_names)
         problem = f"PEFT has {'also' if name in adapted else 'not'} adapted {name}."
-        raise ModelError("lora.target_modules", problem, "List other modules, such as those of attention.")
+        raise ModelError("lora.target_modules", problem, "List other modules, such as the attention projections.")
 
 
 def matches_target(name: str, targets: Sequence[str]) -> bool:
@@ -182,15 +182,13 @@ def _check_patterns(config: LoraConfig, modules: Sequence[str], parameters: Sequ
     for key, patterns in (("rank_pattern", config.rank_pattern), ("alpha_pattern", config.alpha_pattern)):
         for name in parameters:
             if pattern := _find_pattern(name, list(patterns)):
-                problem = (
-                    f"{pattern} matches {name}, but patterns do not apply to the feed-forward layers of this model."
-                )
-                remedy = "Change it. Experts have lora.expert_rank and lora.expert_alpha."
+                problem = f"{pattern} matches {name}, but patterns do not apply to this model's feed-forward layers."
+                remedy = "Change it. For experts, use lora.expert_rank and lora.expert_alpha."
                 raise ModelError(f"lora.{key}", problem, remedy)
         used = {_find_pattern(name, list(patterns)) for name in modules}
         for pattern in patterns.keys() - used:
-            problem = f"{pattern} matches no linear module that has an adapter and matches no earlier pattern."
-            raise ModelError(f"lora.{key}", problem, "Correct or remove it.")
+            problem = f"{pattern} matches no adapted linear module that an earlier pattern has not already matched."
+            raise ModelError(f"lora.{key}", problem, "Fix or remove it.")
 
 
 def _find_pattern(name: str, patterns: Sequence[str]) -> str | None:

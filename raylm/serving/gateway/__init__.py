@@ -1,2 +1,1 @@
-"""The gateway in front of several models or replicas: routing (ingress.py), and forwarding to a replica
-(forward.py)."""
+"""The gateway routes requests among several models or replicas (ingress.py) and forwards them (forward.py)."""

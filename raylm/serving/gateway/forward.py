@@ -37,7 +37,7 @@ def make_forwarded_request(scope: Scope, body: bytes) -> ForwardedRequest:
 async def stream_app_messages(app: App, request: ForwardedRequest) -> AsyncIterator[list[Message]]:
     """Runs the request through the app and yields the messages that it sends. Raises the errors of the app.
 
-    Closing the iterator cancels the app, and reports a disconnect to tasks that the app has started and not ended.
+    Closing the iterator cancels the app, and reports a disconnect to any of its tasks that are still running.
     """
     sent: asyncio.Queue[Message | None] = asyncio.Queue()
     is_closed = asyncio.Event()
@@ -87,7 +87,7 @@ class EngineReplica(Replica):
         await self._lifespan.startup()
 
     async def handle(self, request: ForwardedRequest) -> AsyncIterator[list[Message]]:
-        """Returns the messages of the response. Cancelling the call aborts the request in the engine."""
+        """Returns the response messages. Canceling the call aborts the engine request."""
         return stream_app_messages(self._app, request)
 
     async def fetch_body(self, request: ForwardedRequest) -> bytes:
@@ -104,7 +104,7 @@ class EngineReplica(Replica):
 async def forward_response(handle: "DeploymentHandle", request: ForwardedRequest, send: Send) -> None:
     """Forwards the engine's response. If the caller is cancelled, the engine's request is cancelled too.
 
-    handle: of `EngineReplica`, with `stream=True`. Raises Ray's errors if the engine's replica is lost.
+    handle: an `EngineReplica` handle with `stream=True`. Raises Ray's errors if the engine's replica is lost.
     """
     responses = handle.handle.remote(request)
     try:

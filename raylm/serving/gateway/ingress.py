@@ -1,4 +1,4 @@
-"""The gateway: the deployment that clients reach if requests must be assigned to one of several models or replicas.
+"""The gateway: a client-facing deployment that routes each request to one of several models or replicas.
 
 It reads the body once, finds `model`, and forwards the request through a Serve handle (forward.py). The response is the
 engine's own. This costs a hop through a second process, so a single model has no gateway.
@@ -63,7 +63,7 @@ class EngineRoute:
     names: tuple[str, ...]
     """Names that clients send as `model`, with `name` first."""
     scales_to_zero: bool = False
-    """Whether the model can be scaled down to no replica."""
+    """Whether the model can scale down to zero replicas."""
 
 
 class RoutedEngine(NamedTuple):
@@ -74,7 +74,7 @@ class RoutedEngine(NamedTuple):
 
 
 class Gateway:
-    """Holds the handles of the engines for the life of a Serve replica.
+    """Holds the engine handles for the lifetime of a Serve replica.
 
     admission: its limits apply to all engines together, because there is only one gateway.
     cors: see `GatewayApp`.
@@ -101,7 +101,7 @@ class Gateway:
             await asyncio.sleep(_POLL_S)
 
     async def read_plan(self) -> ServePlan | None:
-        """Returns the ServePlan with which this replica was started (serving/running_plan.py)."""
+        """Returns the ServePlan this replica was started with (serving/running_plan.py)."""
         return self._plan
 
     async def __serve_build_asgi_app__(self) -> App:
@@ -117,7 +117,7 @@ class Gateway:
 
 
 async def are_engines_up(routes: Sequence[EngineRoute]) -> bool:
-    """Returns whether each model has a running replica or may have none. Queries Serve once for all models."""
+    """Returns whether every model has a running replica or can scale to zero. Queries Serve only once."""
     from ray import serve
 
     status = await asyncio.to_thread(serve.status)
@@ -154,7 +154,7 @@ class GatewayApp:
         return Starlette(routes=routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Forwards a request to the engine of its model."""
+        """Forwards a request to its model's engine."""
         if is_preflight(scope):  # has no API key, so it must not get model names or reach an engine
             await self._cors.preflight_response(Headers(scope=scope))(scope, receive, send)
             return

@@ -26,22 +26,22 @@ from raylm.utils.filesystem import describe_io_error, format_path
 logger = logging.getLogger(__name__)
 
 DEFAULT_RANK = 64
-"""Rank that engines reserve memory for if no adapter exists at the start, and the minimum for a folder of runs."""
+"""Rank to reserve memory for when there are no adapters at startup. Also the minimum for a folder of runs."""
 CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _NUM_READER_THREADS = 16
 _CONFLICTING_ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
     "max_lora_rank": "Set max_lora_rank instead.",
-    "lora_modules": "Put these adapters into the folder of `adapters`.",
-    "worker_extension_cls": "Remove it: without a GPU, adapters need their own.",
+    "lora_modules": "Put these adapters in the `adapters` folder.",
+    "worker_extension_cls": "Remove it: on CPU, adapters need their own extension.",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class ResolvedAdapters:
-    """The result of checking the adapters of a model.
+    """The result of checking a model's adapters.
 
-    settings: those of ModelArgs that depend on the adapters.
+    settings: the ModelArgs settings that depend on the adapters.
     accepted: name -> `digest_probe` of each adapter that can be served, except for runs.
     """
 
@@ -59,21 +59,20 @@ def open_adapter_store(args: ModelArgs) -> AdapterStore | None:
 
 
 def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
-    """Checks the adapters.
+    """Checks the adapters and sets `max_lora_rank`, so that all replicas reserve memory for the same rank.
 
-    A single `adapter` that cannot be served is an error. In `adapters` it is a warning, and the others are served,
-    unless none has the shapes of the model. `max_lora_rank` is set to the rank that engines reserve memory for, so
-    that all replicas use the same. Raises ConfigError, ModelError and ServingError.
+    An unservable `adapter` is an error. In `adapters`, it's skipped with a warning, unless no adapter matches the
+    model's shapes. Raises ConfigError, ModelError or ServingError.
 
-    Runs in `adapters` only raise that rank. A folder of runs usually has several base models, so a run is neither an
-    error nor a warning. It is checked when a request names it.
+    Runs in `adapters` can raise the rank, but never cause an error or warning here, because a folder of runs usually
+    spans several base models. Each run is checked when it's requested.
     """
     store = open_adapter_store(args)
     if store is None:
         return ResolvedAdapters({}, {})
     for key, remedy in _CONFLICTING_ENGINE_KEYS.items():
         if key in args.engine:
-            raise ConfigError(f"engine.{key}", "excludes adapter and adapters.", remedy)
+            raise ConfigError(f"engine.{key}", "cannot be combined with adapter or adapters.", remedy)
     folder = resolve_model_folder(args.model)
     check_vllm_lora_support(folder, args.engine)
     check_not_merged(args.adapter or "", folder)
@@ -101,7 +100,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
             results = list(pool.map(get_rank_or_error, names))
             probes = list(pool.map(store.read_probe, names))
     except OSError as error:
-        remedy = "Use the folder of a PEFT adapter, or a folder of such folders."
+        remedy = "Use a PEFT adapter folder, or a folder that contains several."
         raise ServingError(where, f"cannot be read: {describe_io_error(error)}.", remedy) from None
     errors = [outcome for outcome in results if isinstance(outcome, ModelError)]
     if errors and args.adapter is not None:
@@ -115,7 +114,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
         if warning := describe_template_mismatch(args, probe, f"adapter {name}"):
             logger.warning("%s", warning)
     for outcome in errors:
-        logger.warning("%s Other adapters are served.", outcome)
+        logger.warning("%s Other adapters are still served.", outcome)
     ranks = [outcome for outcome in (*results, *run_ranks) if isinstance(outcome, int)]
     if runs or not ranks:  # later runs can have higher ranks
         ranks.append(DEFAULT_RANK)

@@ -1,10 +1,9 @@
-"""Loads adapters by name, in the current version of their files.
+"""Loads the latest version of an adapter by name.
 
-Each version is copied to a private folder and loaded from there with its own engine id. So weights and cached prompt
-blocks always belong to one version, although the engine may unload an adapter and read it again, and its files may
-change in the meantime. The cost is the copy.
+The engine may unload an adapter and reread it after its files have changed. To keep weights and cached prompt blocks
+consistent, each version is copied to a private folder and gets its own engine id.
 
-Replicas do not communicate. Each checks the files when a request names the adapter, at most once in
+Replicas don't coordinate. Each one checks the files when the adapter is requested, at most once every
 `AdapterStore.cache_ttl_s` seconds.
 """
 
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 OLD_VERSION_TTL_S = 3600.0
-"""Seconds after which the copy of a replaced version is deleted. Requests that began before may still need it."""
+"""Seconds to keep a replaced version's copy, since in-flight requests may still need it."""
 
 
 class UnknownAdapterError(ServingError):
@@ -85,7 +84,7 @@ class AdapterPool:
             return await asyncio.to_thread(self._store.list_names)
         except (OSError, StorageError) as error:
             raise ServingError(
-                "the storage of the adapters", f"does not respond: {describe_io_error(error)}.", "Try again."
+                "adapter storage", f"is not responding: {describe_io_error(error)}.", "Try again."
             ) from None
 
     async def _refresh(self, name: str) -> "LoRARequest":
@@ -147,7 +146,7 @@ class AdapterPool:
             if isinstance(error, ModelError):
                 raise
             problem = (
-                f"vLLM refuses it: {describe_io_error(error).removeprefix('Call to add_lora method failed: ')[:300]}"
+                f"vLLM rejected it: {describe_io_error(error).removeprefix('Call to add_lora method failed: ')[:300]}"
             )
             remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
             raise ModelError(f"adapter {name}", problem, remedy) from None

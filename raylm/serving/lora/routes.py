@@ -1,4 +1,4 @@
-"""Adds adapters to vLLM's app: to the requests that name them, and to the list of models.
+"""Lets clients request adapters by name in vLLM's app, and adds them to its model list.
 
 vLLM's routes look up `model` in a table of adapters. Before the route runs, the adapter that a request names is loaded
 and added to this table. vLLM's own resolver plugins are not used, because they resolve a name only once, do not know
@@ -94,7 +94,7 @@ class AdapterResolver:
         self._models = ServedModels(vllm_models, self._list_adapters)
 
     async def resolve(self, model: JsonValue) -> None:
-        """Loads the adapter that the `model` of a request names, and adds it to vLLM's table.
+        """Loads the adapter named by a request's `model` and adds it to vLLM's table.
 
         vLLM itself refuses unknown names.
         """

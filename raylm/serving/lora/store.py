@@ -39,12 +39,12 @@ class AdapterStore:
     def __init__(self, location: str, *, is_single: bool = False) -> None:
         """Raises ServingError if the location is not supported.
 
-        is_single: whether the location is that of one adapter, whose name is its last part.
+        is_single: whether the location is a single adapter, named after the last path component.
         """
         scheme = get_scheme(location)
         if scheme and scheme not in ARROW_SCHEMES:
             problem = "adapters can only be read from folders and object storage."
-            remedy = f"Use a folder, or a URI of {', '.join(ARROW_SCHEMES)}."
+            remedy = f"Use a folder, or a URI with one of these schemes: {', '.join(ARROW_SCHEMES)}."
             raise ServingError(format_path(location), problem, remedy)
         self._location = location if scheme else str(Path(location).expanduser().absolute())
         self._single_name = ""
@@ -52,7 +52,7 @@ class AdapterStore:
             path = get_object_key(location) if scheme else self._location
             self._single_name = path.rstrip("/").rpartition("/")[2]
         self.cache_ttl_s = 5.0 if scheme else 1.0
-        """Seconds for which results from the storage are reused."""
+        """Seconds to cache storage lookups."""
         if is_single and not _VALID_NAME.fullmatch(self._single_name):
             problem = "its folder's name may contain only letters, digits and . _ -, because clients send it."
             raise ServingError(f"adapter {format_path(location)}", problem, "Rename the folder.")
@@ -70,13 +70,13 @@ class AdapterStore:
         return sorted(filter(_VALID_NAME.fullmatch, names))
 
     def is_run(self, name: str) -> bool:
-        """Returns whether the name is that of a run directory, whose adapter is in a subfolder."""
+        """Returns whether the name refers to a run directory, which keeps its adapter in a subfolder."""
         if self._single_name:
             return False
         return not _is_adapter_folder(self._root / name) and _is_adapter_folder(self._root / name / "adapter")
 
     def read_version(self, name: str) -> str | None:
-        """Returns a digest that changes with the files of the adapter, or None if the adapter does not exist."""
+        """Returns a digest that changes with the adapter's files, or None if the adapter doesn't exist."""
         versions = []
         for file in _FILES:
             path = self._get_path(name, file)
@@ -88,7 +88,7 @@ class AdapterStore:
         return hashlib.sha256("\n".join(versions).encode()).hexdigest()[:_VERSION_DIGITS]
 
     def check(self, name: str, linear: dict[str, Shape] | None, max_rank: int | None) -> int:
-        """Returns the rank of an adapter, from the headers of its files. Raises ModelError if vLLM cannot serve it.
+        """Returns an adapter's rank, read from its file headers. Raises ModelError if vLLM can't serve it.
 
         linear, max_rank: see `check_servable`.
         """
@@ -101,19 +101,19 @@ class AdapterStore:
             with weights_path.open("rb") as stream:
                 shapes = read_shapes(stream, where, num_bytes=read_file_size(weights_path))
         except FileNotFoundError:
-            remedy = "Save it as PEFT's save_pretrained does, with safetensors."
-            raise ModelError(where, f"has no {CONFIG_FILE} or no {WEIGHTS_FILE}.", remedy) from None
+            remedy = "Save it with PEFT's save_pretrained, in safetensors format."
+            raise ModelError(where, f"is missing {CONFIG_FILE} or {WEIGHTS_FILE}.", remedy) from None
         return check_servable(config, shapes, where, linear=linear, max_rank=max_rank)
 
     def read_probe(self, name: str) -> Probe | None:
-        """Returns the verify.json of an adapter, or None if it has none that can be read."""
+        """Returns an adapter's verify.json, or None if it's missing or unreadable."""
         try:
             return parse_probe(self._get_path(name, PROBE_FILE).read_bytes())
         except (OSError, StorageError, ModelError):
             return None
 
     def copy(self, name: str, folder: Path) -> None:
-        """Copies the files of an adapter into a local folder."""
+        """Copies an adapter's files into a local folder."""
         for file in (*_FILES, PROBE_FILE):
             source = self._get_path(name, file)
             if file in _FILES or source.is_file():
@@ -129,7 +129,7 @@ class AdapterStore:
         path = self._root / (f"{name}/adapter" if self.is_run(name) else name) / file
         is_outside = isinstance(path, Path) and not path.resolve().is_relative_to(Path(self._location).resolve())
         if is_outside and not self._single_name:
-            raise ModelError(f"adapter {name}", f"{file} is a link that leads out of the root.", "Copy the file there.")
+            raise ModelError(f"adapter {name}", f"{file} links outside the root folder.", "Replace it with a copy.")
         return path
 
 

@@ -1,4 +1,4 @@
-"""The ASGI middleware of a server. A request passes these stages in order:
+"""The server's ASGI middleware. A request passes through these stages in order:
 
 1. The proxy (../proxy.py): HAProxy, or Serve's Python proxy.
 2. `AdmissionMiddleware` (admission.py): the API key (api_keys.py) or the `Host` header (hosts.py), the size of the

@@ -66,16 +66,16 @@ def open_access_log(file: Path | None) -> None:
 
 
 def log_request(fields: Mapping[str, Any]) -> None:
-    """Writes the line of one request. A full disk does not end the request."""
+    """Logs one request. A full disk doesn't fail the request."""
     try:
         if _file:
             _file.write(_encode_json_line(fields))
     except OSError as error:
-        logger.error("the access log cannot be written: %s", error.strerror)
+        logger.error("cannot write the access log: %s", error.strerror)
 
 
 def open_replica_access_log() -> None:
-    """Sends the access log of a Serve replica to `logs/serve/access_APP_DEPLOYMENT_REPLICA.log` of Ray's session."""
+    """Sends a replica's access log to `logs/serve/access_APP_DEPLOYMENT_REPLICA.log` in Ray's session directory."""
     import ray
     from ray import serve
 

@@ -1,7 +1,7 @@
 """Admission control: API keys or the `Host` check, rate limits, body size, request queue, timeout and access log.
 
-One ASGI middleware that knows neither vLLM nor Ray: replicas wrap vLLM's app in it, and the gateway wraps itself. Its
-limits apply to the requests of this one object.
+This ASGI middleware is independent of vLLM and Ray. Replicas wrap vLLM's app in it, and the gateway wraps itself.
+Limits apply per middleware instance.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ from raylm.serving.middleware.queue import RequestQueue
 from raylm.serving.middleware.rate_limit import RateLimiter
 
 BODY_IDLE_S = 30.0
-"""Seconds that a client may pause while it sends the body of a request."""
+"""Seconds a client may pause while sending the request body."""
 CLIENT_CLOSED_REQUEST = 499  # nginx's code, which Serve uses too; appears only in the log
 MAX_LOGGED_BODY_BYTES = 16 * 2**10
 _UNLIMITED = RateLimiter(None, None, 0)
@@ -48,7 +48,7 @@ _UNLIMITED = RateLimiter(None, None, 0)
 
 @dataclass(frozen=True, slots=True)
 class AdmissionSettings:
-    """Settings of admission control. Can be pickled; contains digests of keys, but no keys."""
+    """Picklable admission control settings. Holds key digests, never the keys themselves."""
 
     keys: tuple[ApiKey, ...] = ()
     """If empty, requests need no key."""
@@ -63,7 +63,7 @@ class AdmissionSettings:
 
 
 def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
-    """Returns the settings of a server. Reads the keys, so it must run on the driver. Raises ServingError."""
+    """Returns a server's settings. Reads the keys, so it must run on the driver. Raises ServingError."""
     keys = read_api_keys(args.api_key_file)
     return AdmissionSettings(keys, args.limits, args.access_log, args.log_prompts, args.allowed_hosts)
 
@@ -71,7 +71,7 @@ def load_admission_settings(args: ServeArgs) -> AdmissionSettings:
 class AdmissionMiddleware:
     """Applies admission control to an ASGI app. Charges the app's `raylm.usage` messages (usage.py) to the API key.
 
-    clock: returns the seconds of a monotonic clock.
+    clock: returns monotonic time in seconds.
     observe: called after each request, including refused ones, with its fields in the access log.
     on_all_interfaces: turns off the `Host` check, because HAProxy then forwards remote requests over loopback too.
     """
@@ -96,7 +96,7 @@ class AdmissionMiddleware:
         self._rate_limiters: dict[str | None, RateLimiter] = {
             None: RateLimiter(limits.requests_per_minute, limits.tokens_per_minute, clock())
         }
-        """By the name of the API key. None is for a server without keys."""
+        """Keyed by API key name, or by None if the server has no keys."""
         for key in settings.keys:
             requests_per_minute = key.requests_per_minute or limits.requests_per_minute
             tokens_per_minute = key.tokens_per_minute or limits.tokens_per_minute
@@ -166,7 +166,7 @@ class AdmissionMiddleware:
             await send_slash_redirect(scope, send)
             return
         if not self._authenticate(context):
-            body = make_error_body("A valid API key is required as bearer token.", "Unauthorized", 401)
+            body = make_error_body("A valid API key is required as a bearer token.", "Unauthorized", 401)
             await send_json(send, 401, body, [(b"www-authenticate", b"Bearer")])
             return
         replay_body = await self._receive_body(context, receive)
@@ -217,7 +217,7 @@ class AdmissionMiddleware:
                 async with asyncio.timeout(BODY_IDLE_S):
                     message = await receive()
             except TimeoutError:
-                text = f"No part of the request body arrived for {BODY_IDLE_S:g} s."
+                text = f"The request body stalled for {BODY_IDLE_S:g} s."
                 await send_json(context.send, 408, make_error_body(text, "timeout_error", "request_timeout"))
                 return None
             if message["type"] == "http.disconnect":
@@ -340,7 +340,7 @@ class RequestContext:
         await self._send(message)
 
     async def send_429(self, reason: str, code: str, retry_after_s: float) -> None:
-        """Responds with 429 and the header retry-after."""
+        """Responds with 429 and a retry-after header."""
         seconds = max(1, math.ceil(retry_after_s))
         body = make_error_body(f"Try again in {seconds} s: {reason}.", "rate_limit_error", code)
         await send_json(self.send, 429, body, [(b"retry-after", str(seconds).encode())])

@@ -1,4 +1,4 @@
-"""Authentication with API keys: the driver reads them, and the replica or gateway checks them for each request.
+"""API key authentication. The driver reads the keys, and the replica or gateway checks every request.
 
 Only their SHA-256 digests are sent through Ray, so no log, run file, command line or cluster state contains a key.
 vLLM's own check protects only /v1 and leaves /metrics, /tokenize and others open. admission.py calls `authenticate` for
@@ -38,13 +38,13 @@ class ApiKey:
     tokens_per_minute: int | None = None
 
     def __repr__(self) -> str:
-        """Returns a text that changes with the key, but shows neither the key nor its digest."""
+        """Returns a string that changes with the key but reveals neither the key nor its digest."""
         short_hash = hashlib.sha256(self.digest).hexdigest()[:8]
         return f"ApiKey({self.name!r}, {short_hash}, {self.requests_per_minute}, {self.tokens_per_minute})"
 
 
 def authenticate(keys: Sequence[ApiKey], headers: Mapping[bytes, bytes]) -> ApiKey | None:
-    """Returns the key that a request has sent in its headers, or None if it has sent none of these keys."""
+    """Returns the key that matches the request headers, or None."""
     # Clients of Anthropic's API send the key without a scheme.
     authorization = headers.get(b"authorization") or b"Bearer " + headers.get(b"x-api-key", b"")
     return find_key(keys, authorization)
@@ -53,7 +53,7 @@ def authenticate(keys: Sequence[ApiKey], headers: Mapping[bytes, bytes]) -> ApiK
 def find_key(keys: Sequence[ApiKey], authorization: bytes) -> ApiKey | None:
     """Returns the key that matches the bearer token of an `authorization` header, or None.
 
-    All keys are compared, so that the time does not depend on the result.
+    All keys are compared, so timing doesn't reveal the result.
     """
     scheme, _, token = authorization.partition(b" ")
     if scheme.lower() != b"bearer":
@@ -80,14 +80,14 @@ def read_api_key(file: str | None) -> str | None:
     lines = _read_text(file).splitlines()
     key = lines[0].strip() if lines else ""
     if not key:
-        raise ServingError(f"api_key_file {file}", "has no key in its first line.", "Write the key there.")
+        raise ServingError(f"api_key_file {file}", "has no key on its first line.", "Write the key there.")
     return key
 
 
 def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
-    """Returns the keys that a server accepts: those of a YAML list, or the single one of `read_api_key`, or none.
+    """Returns the keys a server accepts, if any: a YAML list, or the single key from `read_api_key`.
 
-    Raises ServingError. Its message names the file and the entry, but contains no key.
+    Raises ServingError, naming the file and entry but never the key.
     """
     if file is None or not _is_yaml(file):
         single_key = read_api_key(file)
@@ -105,7 +105,7 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
         for earlier_number, earlier in enumerate(keys, start=1):
             if key.name == earlier.name or key.digest == earlier.digest:
                 repeated_field = "name" if key.name == earlier.name else "key"
-                problem = f"{where} has the {repeated_field} of entry {earlier_number} ({earlier.name})."
+                problem = f"{where} has the same {repeated_field} as entry {earlier_number} ({earlier.name})."
                 raise ServingError(f"api_key_file {file}", problem, _REMEDY)
         keys.append(key)
     return tuple(keys)
@@ -131,16 +131,16 @@ class ApiKeyEntry(BaseConfig):
     sha256: Annotated[str, Field(pattern=r"^[0-9a-fA-F]{64}$")] | None = None
     """SHA-256 digest of the key, in place of `key`."""
     requests_per_minute: Count | None = None
-    """Replaces `limits.requests_per_minute` for this key."""
+    """Overrides `limits.requests_per_minute` for this key."""
     tokens_per_minute: Count | None = None
-    """Replaces `limits.tokens_per_minute` for this key."""
+    """Overrides `limits.tokens_per_minute` for this key."""
 
     @model_validator(mode="after")
     def check_key_or_digest(self) -> Self:
         if (self.key is None) == (self.sha256 is None):
-            raise ValueError("needs `key` or `sha256`, and not both")
+            raise ValueError("needs `key` or `sha256`, but not both")
         if self.key is not None and self.key.split() != [self.key]:
-            raise ValueError("key is empty or has white space")
+            raise ValueError("key is empty or contains whitespace")
         return self
 
     def to_api_key(self) -> ApiKey:
@@ -169,7 +169,7 @@ def _read_yaml_list(file: str) -> list[JsonValue]:
         entries = yaml.load(_read_text(file), Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        line = f" in line {mark.line + 1}" if mark else ""
+        line = f" at line {mark.line + 1}" if mark else ""
         # YAML's own message quotes the text, which may be a key.
         raise ServingError(f"api_key_file {file}", f"is not valid YAML{line}.", _REMEDY) from None
     if not isinstance(entries, list) or not entries:

@@ -39,7 +39,7 @@ async def send_body(send: Send, status: int, media_type: bytes, body: bytes, hea
 
 
 async def send_slash_redirect(scope: Scope, send: Send) -> None:
-    """Redirects from a route prefix to the same path with a final slash, which the relative URLs of a page need."""
+    """Redirects a route prefix to the same path with a trailing slash, so that relative URLs work."""
     location = f"./{scope['path'].rpartition('/')[2]}/"
     await send_body(send, 307, b"text/plain", b"", [(b"location", location.encode())])
 
@@ -63,17 +63,16 @@ async def run_while_connected(work: Awaitable[None], receive: Receive) -> None:
 def is_preflight(scope: Scope) -> bool:
     """Returns whether the request is a CORS preflight.
 
-    With it, a browser asks whether a page of another origin may send a request. Preflights have no API key. A CORS
-    middleware responds to them before any route.
+    Browsers send one, without an API key, before a cross-origin request. The CORS middleware answers it before routing.
     """
     required_headers = {b"origin", b"access-control-request-method"}
     return scope["method"] == "OPTIONS" and required_headers <= {name for name, _ in scope["headers"]}
 
 
 def get_route(scope: Scope) -> str:
-    """Returns the path without the prefix of the application. It is empty for the prefix itself.
+    """Returns the path without the application's prefix, or an empty string for the prefix itself.
 
-    Only complete parts of the path are removed, as in Starlette. So the key check and the router see the same route.
+    Like Starlette, it strips only whole path segments, so the key check and the router see the same route.
     """
     path = str(scope["path"])
     route = path.removeprefix(scope.get("root_path", ""))

@@ -1,4 +1,4 @@
-"""The `Host` check of `raylm ui` and of servers without an API key.
+"""Checks the `Host` header for `raylm ui` and for servers without an API key.
 
 A website can point its own name at this machine (DNS rebinding) and then read responses in the user's browser, so
 `Host` must be a name that the operator has chosen. The port isn't checked, because an SSH tunnel changes it.
@@ -29,7 +29,7 @@ def describe_host_problem(headers: Headers, allowed_hosts: Collection[str], *, a
         return None
     if any_interface and (_parse_address(name) is not None or name == socket.gethostname().lower()):
         return None
-    return f"The host {name} is not allowed. If it is a name of this server, start it with allowed_hosts={name}"
+    return f"The host {name} is not allowed. If it belongs to this server, restart with allowed_hosts={name}"
 
 
 def arrived_on_loopback(scope: Scope) -> bool:

@@ -1,11 +1,11 @@
-"""The request queue: the engine has a limited number of slots, which waiting API keys get in round-robin order."""
+"""Queues requests for the engine's limited slots, serving API keys in round-robin order."""
 
 import asyncio
 from collections import deque
 
 
 class RequestQueue:
-    """Slots for requests in the engine. If all are taken, requests wait in one queue for each key."""
+    """The engine's request slots. When all are taken, requests wait in per-key queues."""
 
     def __init__(self, max_concurrent: int, max_waiting: int) -> None:
         self._num_free = max_concurrent
@@ -14,7 +14,7 @@ class RequestQueue:
         """Key -> its waiting requests. The first key gets the next slot."""
 
     def try_acquire(self) -> bool:
-        """Acquires a slot if one is free, and returns whether it has."""
+        """Acquires a slot if one is free, and returns whether it succeeded."""
         if self._num_free <= 0:
             return False
         self._num_free -= 1
@@ -36,7 +36,7 @@ class RequestQueue:
         return future
 
     def cancel(self, key: str | None, future: "asyncio.Future[bool]") -> None:
-        """Removes a request that no longer waits. Releases its slot if it has one."""
+        """Removes a canceled request and releases its slot, if any."""
         if future.done():
             if future.result():
                 self.release()

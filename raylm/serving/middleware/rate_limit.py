@@ -1,8 +1,7 @@
-"""Token buckets for rate limits: how many requests and tokens a key can still use.
+"""Limits each API key's request and token rates with token buckets.
 
-A bucket holds the limit of one minute, so a key that was idle can use all of it at once. The number of tokens is known
-only after they are generated, so requests in progress can make a balance negative. The key then waits until it is
-positive again.
+A bucket holds one minute's allowance, which an idle key can spend in a burst. Tokens are only counted after they're
+generated, so in-flight requests can push a balance negative. The key then waits until it's positive again.
 """
 
 import math
@@ -11,7 +10,7 @@ MINUTE_S = 60.0
 
 
 class TokenBucket:
-    """Holds up to `per_minute`, and fills at that rate. Times are seconds of any monotonic clock."""
+    """Holds up to `per_minute` and refills at that rate. Times are in seconds, from any monotonic clock."""
 
     def __init__(self, per_minute: int, now: float) -> None:
         self.per_minute = per_minute
@@ -44,7 +43,7 @@ class RateLimiter:
         """Spends one request and returns None, or returns the reason for a refusal and the seconds to wait."""
         for unit, bucket in self._buckets.items():
             if bucket.balance(now) < 1:
-                reason = f"the key's limit of {bucket.per_minute} {unit} per minute is reached"
+                reason = f"the key reached its limit of {bucket.per_minute} {unit} per minute"
                 return reason, bucket.seconds_until(1, now)
         self.spend("requests", 1, now)
         return None

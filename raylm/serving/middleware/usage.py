@@ -56,7 +56,7 @@ _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", de
 
 
 def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
-    """Records from now on which HTTP request has created each engine request.
+    """Starts tracking which HTTP request created each engine request.
 
     Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
     route passes here before the engine, so no client can reach the cached prefixes of another key.

@@ -1,1 +1,1 @@
-"""Post-training quantization to FP8, INT8 and INT4, in the format of compressed-tensors."""
+"""Post-training quantization to FP8, INT8 and INT4, in compressed-tensors format."""

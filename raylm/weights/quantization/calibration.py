@@ -19,16 +19,16 @@ logger = logging.getLogger(__name__)
 
 CALIBRATION_TOKENS = 16_384
 MAX_ROW_TOKENS = 512
-"""Of a longer row, only the end is used, which has the assistant turn."""
+"""Longer rows are truncated from the left, which keeps the assistant turn."""
 _MAX_FILES = 16
 _NO_LIMIT = 2**30
 
 
 def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[int]]:
-    """Returns rows of `data.train` with about CALIBRATION_TOKENS tokens, from the first block of several files.
+    """Returns about CALIBRATION_TOKENS tokens' worth of `data.train` rows, from the first block of several files.
 
-    A preference pair has the tokens of chosen and rejected, and a prompt-only row those of its prompt. Raises DataError
-    if the files cannot be read or have no usable row.
+    A preference pair contributes both chosen and rejected, and a prompt-only row its prompt. Raises DataError if the
+    files are unreadable or have no usable row.
     """
     config = config.model_copy(update={"max_seq_len": _NO_LIMIT})
     files = list_files(config.train)
@@ -49,7 +49,7 @@ def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[
         usable = [row["input_ids"] for row in sequences if not row["reason"]]
         if 0 < len(usable) < len(sequences):
             skipped = format_count(len(sequences) - len(usable), "row")
-            logger.info("%s: the calibration cannot use %s", format_path(files[file_index].path), skipped)
+            logger.info("%s: calibration skipped %s", format_path(files[file_index].path), skipped)
         rows += _select_evenly_spaced(usable, CALIBRATION_TOKENS // len(file_indices))
     if not rows:
         raise DataError(config.train[0].path, problem)

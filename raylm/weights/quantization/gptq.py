@@ -1,8 +1,8 @@
-"""GPTQ: rounds the weights of one layer to INT4 so that its outputs change least (arXiv:2210.17323, Algorithm 1).
+"""GPTQ: rounds a layer's weights to INT4 while minimizing its output error (arXiv:2210.17323, Algorithm 1).
 
-Columns are rounded one after the other, and the remaining columns are corrected for the error of each. Columns with
-large inputs come first (activation order), because the last ones are corrected least. `calibrate` in quantize.py
-collects the inputs.
+Columns are rounded one at a time, and the remaining columns compensate for each error. Columns with large inputs go
+first (activation order), because the last ones get the least compensation. `calibrate` in quantize.py collects the
+inputs.
 """
 
 import torch

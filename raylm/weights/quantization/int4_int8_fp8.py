@@ -1,9 +1,9 @@
-"""The INT4, INT8 and FP8 formats of compressed-tensors, which vLLM and transformers read.
+"""The INT4, INT8 and FP8 formats of compressed-tensors, which vLLM and Transformers read.
 
 A weight is stored as code x scale. INT8 and FP8 have a scale per output channel, and engines also quantize their
 activations (W8A8). INT4 has a scale per group of columns, and its activations are not quantized (W4A16).
 
-In this order: the layers to quantize (only the linear layers of the decoder blocks), their entry in config.json,
+This module covers layer selection (only the decoder blocks' linear layers), the entry in config.json,
 rounding, and packing. gptq.py rounds INT4 with calibration data, and quantize.py writes the files.
 """
 
@@ -34,7 +34,7 @@ _SMALLEST_SCALE = 2.0**-24
 _KEPT_IN_LINEAR_ATTENTION = {"qwen3_5_text": ("conv1d", "in_proj_a", "in_proj_b")}
 """Model types whose linear attention is supported -> its layers that are not quantized. The two gates of Qwen 3.5 have
 one row for each head, which is too few for vLLM's 4-bit kernels. vLLM fuses them, so both must be stored alike."""
-_OTHER_TOOL = "Serve it as it is, or use llm-compressor."
+_OTHER_TOOL = "Serve it unquantized, or use llm-compressor."
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +92,9 @@ def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> Quantizati
     required = {layer.weight for layer in (*layers.values(), head) if layer is not None}
     for name, weight in model.named_parameters():
         if weight in required and name not in keys:
-            raise ModelError(str(folder), f"has no tensor for {name}, or only in parts.", _OTHER_TOOL)
+            raise ModelError(str(folder), f"does not store {name} as a single tensor.", _OTHER_TOOL)
         if weight.numel() and not all(map(torch.isfinite, torch.aminmax(weight.data))):
-            raise ModelError(str(folder), f"has weights that are not finite: {name}.", "Export another checkpoint.")
+            raise ModelError(str(folder), f"has NaN or infinite weights: {name}.", "Export another checkpoint.")
     layer_of_key = {keys[f"{name}.weight"]: name for name in layers}
     others = [name for name, module in model.named_modules() if isinstance(module, nn.Linear) and name not in layers]
     other_keys = [keys[f"{name}.weight"] for name in others if f"{name}.weight" in keys]
@@ -105,7 +105,7 @@ def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> Quantizati
     groups = [size for size in _GROUP_SIZES if all(width % size == 0 for width in widths)]
     if kind == "int4" and not groups:
         width = next(width for width in widths if width % _GROUP_SIZES[-1])
-        problem = f"has matrices of {width} columns, but 4-bit weights need a multiple of {_GROUP_SIZES[-1]}."
+        problem = f"has matrices with {width} columns, but 4-bit weights need a multiple of {_GROUP_SIZES[-1]}."
         raise ModelError(str(folder), problem, "Use type=int8.")
     return QuantizationLayout(kind, groups[0] if groups else 0, layers, layer_of_key, ignore)
 
@@ -130,7 +130,7 @@ def build_quantization_config(layout: QuantizationLayout) -> dict[str, Any]:
 
 
 def round_to_nearest(weight: Tensor, kind: str, group_size: int, dtype: torch.dtype) -> QuantizedWeight:
-    """Quantizes a weight without calibration (RTN). weight: (out, in) fp32. dtype: that of the scales."""
+    """Quantizes a weight without calibration (RTN). weight: (out, in) fp32. dtype: the scales' dtype."""
     parts = weight.unflatten(1, (-1, group_size)) if kind == "int4" else weight[:, None]
     scales = compute_scales(parts, kind, dtype)
     return QuantizedWeight(kind, round_to_grid(parts / scales[..., None].float(), kind).flatten(1), scales)
@@ -162,8 +162,8 @@ def unpack_int4(packed: Tensor) -> Tensor:
 
 
 def find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
-    """Returns the linear layers of the blocks of the text decoder that are quantized, by name. Raises ModelError if
-    the blocks have layers that are not supported."""
+    """Returns the text decoder's linear layers to quantize, by name. Raises ModelError if its blocks contain
+    unsupported layers."""
     problem = "has convolutions or other layers that cannot be quantized yet."
     try:
         blocks = get_decoder_blocks(model.get_decoder() if get_vision_modules(model) else model)
@@ -186,7 +186,7 @@ def find_linear_layers(model: "PreTrainedModel") -> dict[str, nn.Linear]:
 def _build_ignore_patterns(others: Iterable[str], quantized: Iterable[str], model: str) -> list[str]:
     """Returns regular expressions that match the names of the other layers, and no name of a quantized one.
 
-    The files, transformers and vLLM each have their own prefixes, and vLLM fuses q, k and v. So a pattern is the first
+    The files, Transformers and vLLM each have their own prefixes, and vLLM fuses q, k and v. So a pattern is the first
     part of a name that no quantized layer has, such as `vision_tower` or `lm_head`, at any depth.
     """
     shared = {part for name in quantized for part in name.split(".")}
@@ -194,6 +194,8 @@ def _build_ignore_patterns(others: Iterable[str], quantized: Iterable[str], mode
     for name in others:
         part = next((part for part in name.split(".") if part not in shared), None)
         if part is None:
-            raise ModelError(model, f"has a layer that cannot be told from the quantized ones: {name}.", _OTHER_TOOL)
+            raise ModelError(
+                model, f"has a layer that cannot be distinguished from the quantized ones: {name}.", _OTHER_TOOL
+            )
         parts.add(part)
     return [rf"re:(.*\.)?{re.escape(part)}(\..*)?$" for part in sorted(parts)]

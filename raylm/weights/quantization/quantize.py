@@ -1,7 +1,7 @@
-"""`raylm export --quantize`: writes a model with FP8, INT8 or INT4 weights for vLLM, and measures what it loses.
+"""`raylm export --quantize`: writes FP8, INT8 or INT4 weights for vLLM, and measures the quality loss.
 
-The folder gets its name only after transformers has read it back with the expected weights. All numbers in the result
-are computed from its files.
+The output folder is moved into place only after Transformers reads back the expected weights. All reported numbers come
+from the saved files.
 """
 
 import json
@@ -89,9 +89,9 @@ class QuantizeResult(ReadableResult):
     """A quantized model.
 
     loss_before, loss_after: in nats per token, as `raylm evaluate` computes them, or None.
-    loss_note: the rows of these losses, or the reason why there are none.
-    kept_ratio: fraction of the training's change that the folder keeps; 1 is all of it, and 0 is the base model. None
-        if it is unknown, as for a model that raylm has not exported.
+    loss_note: which rows the losses were measured on, or why they're missing.
+    kept_ratio: fraction of the fine-tuning update that the folder keeps, from 0 (the base model) to 1. None
+        if unknown, for example if raylm didn't export the model.
 
     Example:
         print(raylm.quantize("runs/mine", "mine-int4").loss_after)
@@ -116,14 +116,14 @@ class _Baseline:
 
 
 def run_quantization(model: str, target: Path, kind: str, data: str | None) -> QuantizeResult:
-    """Quantizes a run, a folder or a hub model into the folder `target`. Implements `raylm.quantize`.
+    """Quantizes a run, a folder or a Hub model into the folder `target`. Implements `raylm.quantize`.
 
     kind: one of QUANTIZATION_TYPES.
-    data: dataset for the calibration of INT4, and for the loss if the run has no evaluation data.
+    data: dataset for INT4 calibration, and for the loss if the run has no validation set.
     """
     if kind not in QUANTIZATION_TYPES:
         raise ConfigError(
-            f"type={kind}", "is not a type of quantized weights.", f"Use {', '.join(QUANTIZATION_TYPES)}."
+            f"type={kind}", "is not a supported quantization type.", f"Use {', '.join(QUANTIZATION_TYPES)}."
         )
     check_output_folder(target)
     if data:
@@ -159,19 +159,19 @@ def run_quantization(model: str, target: Path, kind: str, data: str | None) -> Q
         result = QuantizeResult(str(target), kind, num_bytes, before, after, baseline.note, kept_ratio)
         _write_card(source, folder, result)
     if before and after and after > (1 + _LARGE_LOSS) * before:
-        advice = " type=int8 loses less." if kind == "int4" else ""
-        logger.warning("the loss rises by %.1f %%, so completions can be worse.%s", 100 * (after / before - 1), advice)
+        advice = " type=int8 is more accurate." if kind == "int4" else ""
+        logger.warning("the loss rose by %.1f%%, so completions may be worse.%s", 100 * (after / before - 1), advice)
     return result
 
 
 def calibrate(
     model: "PreTrainedModel", layout: QuantizationLayout, rows: Sequence[Sequence[int]], folder: Path
 ) -> None:
-    """Runs GPTQ on the layers in the order of the forward pass, each with the inputs that the quantized layers before
-    it give. Writes each to a file in `folder`, so that only one is in memory. rows: token ids."""
+    """Runs GPTQ on the layers in forward order, feeding each the outputs of the already quantized layers. Saves each
+    layer to `folder`, so only one is in memory. rows: token ids."""
     image_token = getattr(model.config, "image_token_id", None)  # without pixels, it stands for nothing
     tokens = [token for row in rows for token in row if token != image_token]
-    logger.info("calibrating with %s of %s", format_count(len(tokens), "token"), format_count(len(rows), "row"))
+    logger.info("calibrating with %s from %s", format_count(len(tokens), "token"), format_count(len(rows), "row"))
     if len(tokens) < _FEW_TOKENS:
         advice = f"Add data=FILE with at least {_FEW_TOKENS:,} tokens, or use type=int8."
         logger.warning("%s are too few for a good calibration. %s", format_count(len(tokens), "token"), advice)
@@ -205,8 +205,8 @@ def _check_architecture(config: ModelConfig) -> None:
 def _check_source(folder: Path) -> None:
     check_not_quantized(folder)
     if (folder / "modules.json").is_file():
-        problem = "is a model of sentence-transformers, whose pooling would be lost."
-        raise ModelError(str(folder), problem, "Serve it as it is, or use llm-compressor.")
+        problem = "is a sentence-transformers model, and its pooling would be lost."
+        raise ModelError(str(folder), problem, "Serve it unquantized, or use llm-compressor.")
 
 
 def _load(folder: Path) -> "PreTrainedModel":
@@ -245,7 +245,7 @@ def _read_calibration_rows(folder: Path, data_config: DataConfig | None, run: Ru
 def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | None, kind: str) -> _Baseline:
     """Measures the original model on the first evaluation dataset of its run, or else on `data`."""
     if data_config is None or not (data_config.eval or data):
-        return _Baseline("there is no evaluation data. Add data=FILE.")
+        return _Baseline("there is no validation set. Add data=FILE.")
     if data_config.eval:
         dataset = data_config.eval[0]
     else:
@@ -310,9 +310,9 @@ def _compare_weights(
     This also finds a tensor that the loader has not found, because it leaves such a weight uninitialized or random.
     """
     layers = find_quantized_layers(quantized)
-    remedy = "Nothing was written. Serve the model as it is, or use llm-compressor."
+    remedy = "Nothing was written. Serve the model unquantized, or use llm-compressor."
     for name in sorted(layers.keys() ^ layout.layers.keys()):
-        raise ModelError(original.name_or_path, f"transformers misreads whether {name} is quantized.", remedy)
+        raise ModelError(original.name_or_path, f"Transformers misreads whether {name} is quantized.", remedy)
     for name, weight in original.named_parameters():
         layer = name.removesuffix(".weight")
         if layer in layers:
@@ -320,7 +320,7 @@ def _compare_weights(
         else:
             is_equal = torch.equal(quantized.get_parameter(name).to(weight.dtype), weight)
         if not is_equal:
-            problem = f"transformers reads other values for {name} from the quantized files."
+            problem = f"Transformers reads different values for {name} from the quantized files."
             raise ModelError(original.name_or_path, problem, remedy)
 
 
@@ -330,11 +330,11 @@ def _write_card(source: Path, folder: Path, result: QuantizeResult) -> None:
     original = original.rpartition("\n<!--")[0]  # without its signature
     header = re.match(r"(---\n.*?\n---\n\n)?", original, re.DOTALL)
     assert header is not None
-    facts = [f"The linear layers of the decoder are quantized to {result.type}, in the format of compressed-tensors."]
+    facts = [f"The decoder's linear layers are quantized to {result.type}, in compressed-tensors format."]
     if result.loss_before is not None:
-        facts.append(f"The loss was {result.loss_before:.4g} nats per token before, and is {result.loss_after:.4g}.")
+        facts.append(f"The loss went from {result.loss_before:.4g} to {result.loss_after:.4g} nats per token.")
     if result.kept_ratio is not None:
-        facts.append(f"The model keeps {format_percent(result.kept_ratio)} of the training's change.")
+        facts.append(f"The model keeps {format_percent(result.kept_ratio)} of the fine-tuning update.")
     text = f"{header[0]}# {Path(result.folder).name}\n\n{' '.join(facts)}\n"
     if original:
         text += f"\nThe rest of this card describes the model before quantization.\n\n{original[header.end() :]}"

@@ -1,4 +1,4 @@
-"""Extracts the texts of dataset rows, from which a vocabulary is learned."""
+"""Extracts text from dataset rows for learning new tokens."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -51,7 +51,7 @@ class VocabularyResult(ReadableResult):
 def check_extension(config: VocabularyConfig) -> int:
     """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
     check_output_folder(Path(config.output).expanduser())
-    list_files(config.corpus, "the setting corpus", for_training=False)
+    list_files(config.corpus, "the corpus setting", for_training=False)
     check_conversion(config.base_model_config)
     return read_vocab_size(config.base_model_config)
 
@@ -72,7 +72,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         raise ModelError(
             config.model,
             f"its tokenizer has ids up to {extension.first_id - 1}, but its embedding has only {old_vocab_size}.",
-            "Use the tokenizer of the original model, and name the new tokens in tokens or special.",
+            "Use the original model's tokenizer, and list the new tokens in tokens or special.",
         )
     extension.add_tokens(config.special, special=True)
     extension.add_tokens(config.tokens, special=False)
@@ -82,7 +82,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         num_learned = extension.num_learned
         if num_learned < config.size:
             problem = (
-                f"has only {num_learned} possible tokens that would save at least {config.min_frequency} tokens each"
+                f"has only {num_learned} candidate tokens that would save at least {config.min_frequency} tokens each"
             )
             if not num_learned:
                 raise DataError("corpus", f"{problem}.", "Use more text, or lower min_frequency.")

@@ -1,4 +1,4 @@
-"""Adds tokens to a tokenizer: tokens learned from a corpus, and given texts.
+"""Extends a tokenizer with explicitly listed tokens or tokens learned from a corpus.
 
 The tokenizers library trains byte-pair merges on the output of the old tokenizer, with each old token as a letter of
 the alphabet. So new merges only join tokens of the old tokenizer, and the ids of texts without new tokens do not
@@ -52,7 +52,7 @@ class VocabularyExtension:
     """A tokenizer with added tokens."""
 
     def __init__(self, tokenizer: "PreTrainedTokenizerFast", name: str) -> None:
-        """tokenizer: a transformers fast tokenizer, which is modified. name: name of the model, for messages."""
+        """tokenizer: a Transformers fast tokenizer, which is modified. name: name of the model, for messages."""
         self.tokenizer = tokenizer
         self._name = name
         self.backend = tokenizer.backend_tokenizer
@@ -103,12 +103,12 @@ class VocabularyExtension:
             raise ModelError(
                 self._name,
                 f"its tokenizer does not keep the spaces around added tokens: {text!r} would become {decoded!r}.",
-                "Learn tokens from texts with these words instead (--corpus and --size).",
+                "Learn tokens from text containing these words instead (--corpus and --size).",
             )
 
     def learn(self, texts: Iterable[str], *, min_frequency: int, limit: int) -> None:
-        """Learns at most `limit` tokens from texts, beginning with those that save most tokens. Each saves at least
-        `min_frequency` tokens, so there may be fewer.
+        """Learns up to `limit` tokens from texts, biggest savings first. Each must save at least `min_frequency`
+        tokens, so there may be fewer.
 
         A character that the tokenizer encodes as several bytes comes before the tokens that contain it. Call
         `add_tokens` first. Raises ModelError if the tokenizer does not support merges.
@@ -154,7 +154,7 @@ class VocabularyExtension:
     def save(self, folder: Path) -> None:
         """Writes all files of the tokenizer, then loads and checks it.
 
-        Raises ModelError if the loaded tokenizer has other ids or encodes the corpus differently.
+        Raises ModelError if the loaded tokenizer has different ids or encodes the corpus differently.
         """
         self.tokenizer.save_pretrained(folder)
         if self.num_learned:
@@ -190,13 +190,15 @@ class VocabularyExtension:
 
 
 def check_supports_merges(backend: "Tokenizer", name: str) -> None:
-    """Raises ModelError unless tokens can be learned for the tokenizer: BPE without marks for the ends of words."""
+    """Raises ModelError unless the tokenizer can learn new tokens, which takes BPE without word-boundary markers."""
     model = json.loads(backend.to_str())["model"]
     advice = "Add whole words as tokens instead (--tokens)."
     if model["type"] != "BPE":
         raise ModelError(name, f"has a {model['type']} tokenizer; only BPE is supported.", advice)
     if model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):
-        raise ModelError(name, "its tokenizer marks the inside or the end of words, which is not supported.", advice)
+        raise ModelError(
+            name, "its tokenizer uses subword prefixes or end-of-word suffixes, which are not supported.", advice
+        )
 
 
 class _UnitSplitter:

@@ -200,10 +200,10 @@ def test_commands_that_generate_warn_about_unused_content(
         caplog.clear()
         settings = {"model": str(tiny_model_dir), "data": str(write(tmp_path / "a.jsonl", [row])), "max_tokens": 999}
         if command == "generate":
-            with pytest.raises(ConfigError, match="leaves no space"):
+            with pytest.raises(ConfigError, match="leaves no room"):
                 run_generation(GenerateConfig.model_validate({**settings, "output": str(tmp_path / "b.jsonl")}))
         else:
-            with pytest.raises(ConfigError, match="leaves no space"):
+            with pytest.raises(ConfigError, match="leaves no room"):
                 run_evaluation(
                     EvaluateConfig.model_validate({**settings, "rewards": f"{tmp_path}/content_rewards.py:every"})
                 )

@@ -66,7 +66,7 @@ import raylm.engines.patches.cpu
 def test_a_system_that_refuses_amx_is_reported_with_the_remedy() -> None:
     done = subprocess.run([sys.executable, "-c", REFUSED], capture_output=True, text=True)
     assert done.returncode == 1
-    assert "refuses to enable AMX: set dtype=float32" in done.stderr
+    assert "refused to enable AMX: set dtype=float32" in done.stderr
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="the kernel is that of the CPU engine")

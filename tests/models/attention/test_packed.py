@@ -81,8 +81,8 @@ def test_unknown_arguments_are_refused() -> None:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("flash_attention_2", "its kernels are for CUDA"),
-        ("flash_attention_3", "its kernels are for CUDA"),
+        ("flash_attention_2", "its kernels are CUDA-only"),
+        ("flash_attention_3", "its kernels are CUDA-only"),
         ("flex_attention", "has no backward pass on CPUs"),
     ],
 )
@@ -110,7 +110,9 @@ def a_gpu(monkeypatch: pytest.MonkeyPatch) -> torch.device:
 
 def test_the_error_names_a_missing_package(a_gpu: torch.device) -> None:
     """The test environment does not have flash-attn."""
-    with pytest.raises(ModelError, match=r"flash_attention_2: needs the package flash-attn\. Install the extra"):
+    with pytest.raises(
+        ModelError, match=r"flash_attention_2: needs the package flash-attn\. Install the `flash-attn` extra"
+    ):
         resolve_attention("flash_attention_2", a_gpu)
     assert resolve_attention("auto", a_gpu) == VARLEN
 
@@ -146,8 +148,8 @@ def test_kernels_that_cannot_be_imported_are_not_chosen(
     """For example because flash-attn was built for another version of PyTorch."""
     install("raise ImportError('undefined symbol: _ZN3c105ErrorC2E')")
     assert resolve_attention("auto", a_gpu) == VARLEN
-    assert "does not use flash_attention_2" in caplog.text
-    with pytest.raises(ModelError, match=r"needs a working package flash-attn .*undefined symbol: _ZN3c105ErrorC2E"):
+    assert "is skipping flash_attention_2" in caplog.text
+    with pytest.raises(ModelError, match=r"needs a working flash-attn package .*undefined symbol: _ZN3c105ErrorC2E"):
         resolve_attention("flash_attention_2", a_gpu)
 
 
@@ -155,7 +157,7 @@ def test_kernels_that_cannot_be_imported_are_not_chosen(
     ("traits", "reason"),
     [
         (AttentionTraits(unsupported=frozenset({"flex_attention", "varlen"})), "a model class that supports it"),
-        (AttentionTraits(head_dim=12), "heads of 16 dimensions or more"),
+        (AttentionTraits(head_dim=12), "a head dimension of at least 16"),
         (AttentionTraits(dropout=0.1), "a model without attention dropout"),
     ],
 )

@@ -235,5 +235,5 @@ def test_an_adapter_on_the_experts_of_llama_4_is_not_continued(tmp_path: Path) -
 
 def test_on_cpus_a_model_with_experts_is_served_without_adapters(published: Published) -> None:
     check_cpu_lora_support(str(published("gemma4_e")))
-    with pytest.raises(ModelError, match=r"has experts, with which vLLM cannot use an adapter on CPUs. Merge it"):
+    with pytest.raises(ModelError, match=r"has experts, so vLLM cannot run it with an adapter on CPUs. Merge it"):
         check_cpu_lora_support(str(published("gemma4_moe")))

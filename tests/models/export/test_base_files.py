@@ -137,7 +137,7 @@ def test_an_adapter_changes_only_its_modules(
     raylm.merge_adapter(run / "adapter", tmp_path / "merged")
     for folder in (run / "export", tmp_path / "merged"):
         assert list_changed(published(name), folder) == list_adapted(run)
-        assert f"{folder} has the names, shapes and data types of its base." in caplog.messages
+        assert f"{folder} has the same names, shapes and data types as its base." in caplog.messages
     assert ("converted form" in caplog.text) == (find_base(published(name)) != published(name))
     assert list_warnings(caplog) == []
 
@@ -239,7 +239,7 @@ def test_a_tensor_has_a_wider_type_than_in_the_base_only_to_keep_its_change(
     export_model(model, build_tokenizer(), tmp_path / "out", dtype=torch.bfloat16, end_tokens=[])
     assert compare_with_base(base, tmp_path / "out", r"^model\.norm") == {"dtype": ["model.norm.weight"]}
     report_differences(model, tmp_path / "out")
-    assert "has float32 instead of the data type of its base in 1 tensor (model.norm.weight)." in caplog.text
+    assert "uses float32 instead of its base's data type in 1 tensor (model.norm.weight)." in caplog.text
 
 
 def test_a_lost_or_reshaped_tensor_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -250,8 +250,8 @@ def test_a_lost_or_reshaped_tensor_is_a_warning(tmp_path: Path, caplog: pytest.L
     save_file(tensors, tmp_path / "model.safetensors")
     report_differences(model, tmp_path)
     assert list_warnings(caplog) == [
-        f"{tmp_path} lacks the names of 1 tensor (model.norm.weight) of its base.",
-        f"{tmp_path} has another shape than its base in 1 tensor (model.embed_tokens.weight).",
+        f"{tmp_path} is missing the names of 1 tensor (model.norm.weight) from its base.",
+        f"{tmp_path} has a different shape from its base in 1 tensor (model.embed_tokens.weight).",
     ]
 
 
@@ -273,7 +273,7 @@ def test_a_reward_model_gets_no_copies(published: Published, tmp_path: Path, cap
     write_unchanged(published("qwen3_tied"), tmp_path / "out", scores=True)
     differences = compare_with_base(published("qwen3_tied"), tmp_path / "out")
     assert differences == {"missing": ["lm_head.weight"], "added": ["score.weight"]}
-    assert "omits 1 tensor (lm_head.weight) of its base, because the base is not a Qwen3ForSeq" in caplog.text
+    assert "omits 1 tensor (lm_head.weight) from its base, because the base is not a Qwen3ForSeq" in caplog.text
     assert "has 1 tensor (score.weight) that its base lacks" in caplog.text
     assert list_warnings(caplog) == []
 
@@ -287,7 +287,7 @@ def test_new_tokens_keep_an_mtp_layer_unless_it_has_its_own_embeddings(
         raylm.extend_vocabulary({"model": str(base), "output": str(output), "tokens": tokens})
         differences = compare_with_base(base, output, "embed_tokens|lm_head")
         assert len(differences.pop("shape")) == 2
-        assert f"{output} has another vocabulary size than its base in 2 tensors" in caplog.text
+        assert f"{output} has a different vocabulary size from its base in 2 tensors" in caplog.text
         if base == small_glm:
             assert differences == {"missing": sorted(key for key in read_tensors(base) if key.startswith(MTP_LAYER))}
             assert "because they lack the new tokens" in caplog.text

@@ -131,7 +131,7 @@ def test_an_adapter_with_a_part_for_the_vision_tower_is_served_with_a_warning(
     add_lora(model, LoraConfig(rank=2), seed=0, vision_tower=True).save_pretrained(tmp_path)
     assert any("vision_tower" in name for name in _names(tmp_path))
     assert check_adapter_folder(str(tmp_path), str(models["gemma3"])) == 2
-    assert "vLLM ignores its part for the vision tower" in caplog.text
+    assert "vLLM ignores its vision tower weights" in caplog.text
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -1,4 +1,4 @@
-"""Exports are read back and compared with the trainer, and report which fraction of the training's change they keep."""
+"""Exports are read back and compared with the trainer, and report which fraction of the training update they keep."""
 
 import json
 import logging
@@ -140,7 +140,7 @@ def test_auto_writes_the_smallest_type_that_keeps_the_change(
     train_and_export(base, tmp_path, *FULL, f"optimizer.learning_rate={rate:.9f}")
     assert read(tmp_path / "export", "config.json")["dtype"] == dtype
     assert ("MB), because bf16 would keep only" in caplog.text) == (dtype != "bfloat16")
-    assert "% of the training's change" in caplog.text
+    assert "% of the fine-tuning update" in caplog.text
 
 
 def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
@@ -153,7 +153,7 @@ def test_an_explicit_type_warns_and_the_file_has_trainer_base_and_files(
         np.testing.assert_allclose(probe[key], log_probs(model, probe["prompts"]), atol=3e-5)
     assert probe["kept_ratio"] < 0.5
     assert (
-        f"keeps only {100 * probe['kept_ratio']:.0f} % of the training's change. Set export.dtype=auto" in caplog.text
+        f"keeps only {100 * probe['kept_ratio']:.0f}% of the fine-tuning update. Set export.dtype=auto" in caplog.text
     )
     assert raylm.export(run).kept_ratio == pytest.approx(probe["kept_ratio"])
     assert raylm.export(run, dtype="auto").kept_ratio > 0.9  # type: ignore[operator]
@@ -193,7 +193,7 @@ def test_a_merge_keeps_the_change_and_knows_its_run(
     assert read(tmp_path / "auto")["started"] == read(gentle / "adapter")["started"]
     assert not caplog.text.count("WARNING")
     assert main(["adapter", "merge", str(gentle / "adapter"), f"--output={tmp_path / 'bf16'}", "--dtype=bf16"]) == 0
-    assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_ratio']:.0f} %" in capsys.readouterr().out
+    assert f"keeps           {100 * read(tmp_path / 'bf16')['kept_ratio']:.0f}%" in capsys.readouterr().out
     assert "Set --dtype=auto" in caplog.text
     raylm.merge_adapter(gentle / "adapter", tmp_path / "twice", base=str(tmp_path / "auto"))
     assert "Was it trained on another model?" in caplog.text
@@ -225,7 +225,7 @@ def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog:
     lossy = {**read(tmp_path / "adapter"), "dtype_ratios": {"bf16": 0.5}}
     (tmp_path / "adapter/verify.json").write_text(json.dumps(lossy))
     plan_server(ServeConfig(model=str(base), adapter=str(tmp_path / "adapter")), gpu)
-    assert "adapter adapter: an engine that computes in bfloat16 keeps only about 50 %" in caplog.text
+    assert "adapter adapter: an engine that computes in bfloat16 keeps only about 50%" in caplog.text
 
 
 def test_a_server_with_another_chat_template_is_announced(
@@ -235,9 +235,9 @@ def test_a_server_with_another_chat_template_is_announced(
     for settings in ({"model": str(gentle)}, {"model": str(base), "adapter": str(gentle / "adapter")}):
         caplog.clear()
         plan_server(ServeConfig.model_validate(settings), cpu)
-        assert "another chat template" not in caplog.text
+        assert "a different chat template" not in caplog.text
         plan_server(ServeConfig.model_validate({**settings, "engine": {"chat_template": "{{ messages }}"}}), cpu)
-        assert "another chat template" in caplog.text
+        assert "a different chat template" in caplog.text
 
 
 def test_exports_add_the_system_prompt_and_a_shared_base_warns_that_it_does_not(

@@ -139,7 +139,7 @@ def test_rows_longer_than_the_model_are_refused(tiny_model_dir: Path) -> None:
     section = ModelConfig(path=str(tiny_model_dir))
     config = load_model_config(section)
     check_max_seq_len(section, config, 256)
-    with pytest.raises(ModelError, match="257 is above the maximum context"):
+    with pytest.raises(ModelError, match="257 exceeds the maximum context"):
         check_max_seq_len(section, config, 257)
 
 

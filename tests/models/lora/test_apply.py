@@ -95,7 +95,7 @@ def test_a_whole_output_layer_beside_adapters_learns(untied_model_dir: Path) -> 
 
 
 def test_names_that_match_nothing_or_a_tied_matrix_are_refused(tiny_model_dir: Path) -> None:
-    with pytest.raises(ModelError, match=r"lora.rank_pattern: w_pack matches no linear module"):
+    with pytest.raises(ModelError, match=r"lora.rank_pattern: w_pack matches no adapted linear module"):
         add_lora(_load(tiny_model_dir), LoraConfig(rank_pattern={"w_pack": 3}), seed=0)
     with pytest.raises(ModelError, match=r"lora.modules_to_save: nom matches no module"):
         add_lora(_load(tiny_model_dir), LoraConfig(modules_to_save=("nom",)), seed=0)
@@ -123,7 +123,7 @@ def test_a_pattern_without_effect_is_refused(
 ) -> None:
     """PEFT uses the first pattern that matches a module."""
     section = LoraConfig.model_validate({"target_modules": ["q_proj"], key: patterns})
-    with pytest.raises(ModelError, match=rf"lora\.{key}: {unused} matches no linear module that has an adapter"):
+    with pytest.raises(ModelError, match=rf"lora\.{key}: {unused} matches no adapted linear module"):
         add_lora(_load(tiny_model_dir), section, seed=0)
 
 

@@ -78,9 +78,9 @@ REFUSED = [
     ),
     ("empty", add(FIRST, 0), r"shapes \(0,\) and"),
     ("half", edit_tensors(lambda tensors: tensors.pop(FIRST_B)), "has only one of the two matrices of model.layers.0"),
-    ("rank", edit_config(r=8), "have the ranks 4 and 4, but adapter_config.json says 8"),
+    ("rank", edit_config(r=8), "have ranks 4 and 4, but adapter_config.json says 8"),
     ("huge", edit_config(r=1024, rank_pattern={".*": 4}), None),  # the pattern holds for all modules
-    ("pickle", only_pickle, "pickle format only|has no adapter_config.json or no adapter_model.safetensors"),
+    ("pickle", only_pickle, "pickle format only|is missing adapter_config.json or adapter_model.safetensors"),
     ("torn", truncate, "is not a complete safetensors file"),
     ("config", lambda folder: (folder / "adapter_config.json").write_text("[]"), "is not a JSON object"),
 ]
@@ -152,7 +152,7 @@ def test_an_adapter_is_not_applied_to_a_model_that_contains_it(tmp_path: Path) -
         lambda: run_merge(adapter, tmp_path / "merged", str(model)),
         lambda: resolve_adapters(ServeArgs(model=str(model), adapter=str(adapter))),
     ):
-        with pytest.raises(ModelError, match="is already part of"):
+        with pytest.raises(ModelError, match="is already merged into"):
             use()
 
 

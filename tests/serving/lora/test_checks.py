@@ -44,7 +44,7 @@ def test_a_refused_adapter_is_a_warning_and_the_others_are_served(
     with caplog.at_level(logging.WARNING):
         assert resolve_adapters(args).settings["max_lora_rank"] == 8
     assert "adapter one: uses DoRA" in caplog.text
-    assert "adapter two: its rank 12 is above the 8 that the server was started with" in caplog.text
+    assert "adapter two: its rank 12 exceeds the server's limit of 8" in caplog.text
 
 
 def test_a_later_export_of_the_single_adapter_does_not_prevent_a_restart(
@@ -86,11 +86,17 @@ def test_the_engine_gets_max_lora_rank_and_max_loras(served_model_dir: Path) -> 
         ({"adapters": "/absent/root"}, "adapters /absent/root: cannot be read"),
         ({"adapters": "https://h/x"}, "read from folders and object storage"),
         ({"adapter": "hf://h/x"}, "read from folders and object storage"),
-        ({"adapter": "/absent/adapter"}, "/absent/adapter: has no adapter_config.json or"),
+        ({"adapter": "/absent/adapter"}, "/absent/adapter: is missing adapter_config.json or"),
         ({"adapter": "/absent/not a name"}, "may contain only letters, digits"),
-        ({"adapter": "/a", "engine": {"enable_lora": True}}, "engine.enable_lora: excludes adapter"),
-        ({"adapter": "/a", "engine": {"worker_extension_cls": "x"}}, "engine.worker_extension_cls: excludes adapter"),
-        ({"adapter": "/a", "engine": {"lora_modules": ["x=/y"]}}, "engine.lora_modules: excludes adapter"),
+        ({"adapter": "/a", "engine": {"enable_lora": True}}, "engine.enable_lora: cannot be combined with adapter"),
+        (
+            {"adapter": "/a", "engine": {"worker_extension_cls": "x"}},
+            "engine.worker_extension_cls: cannot be combined with adapter",
+        ),
+        (
+            {"adapter": "/a", "engine": {"lora_modules": ["x=/y"]}},
+            "engine.lora_modules: cannot be combined with adapter",
+        ),
     ],
 )
 def test_a_wrong_setting_is_named_before_anything_starts(

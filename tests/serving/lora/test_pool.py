@@ -136,7 +136,7 @@ def test_loaded_adapters_are_served_while_the_storage_is_down(
         asyncio.run(pool.get("two"))
     monkeypatch.setattr(AdapterStore, "list_names", unplugged)
     assert asyncio.run(pool.get("one")) is first
-    with pytest.raises(ServingError, match="does not respond: Transport endpoint"):
+    with pytest.raises(ServingError, match="is not responding: Transport endpoint"):
         asyncio.run(pool.get("two"))
 
 

@@ -184,7 +184,7 @@ def test_three_adapters_are_served_by_an_engine_that_holds_two(
     ("model", "status", "message"),
     [
         ("dora", 400, "adapter dora: uses DoRA"),
-        (f"{BASE}:wide", 400, "its rank 12 is above the 8 that the server was started with"),
+        (f"{BASE}:wide", 400, "its rank 12 exceeds the server's limit of 8"),
         (f"{BASE}:nobody", 404, f"`{BASE}:nobody` does not exist"),
         ("other:one", 404, "does not exist"),
         (f"{BASE}:../one", 404, "does not exist"),

@@ -61,7 +61,7 @@ def test_no_request_loads_files_outside_of_the_folder(
 def test_links_within_the_root_are_followed(guarded: Path, served_model_dir: Path, tmp_path: Path) -> None:
     pool, _ = pool_of(guarded / "root", tmp_path, served_model_dir)
     assert asyncio.run(pool.get("inner")).lora_name.startswith("inner@")
-    with pytest.raises(ModelError, match="is a link that leads out of the root"):
+    with pytest.raises(ModelError, match="links outside the root"):
         asyncio.run(pool.get("linked"))
 
 
@@ -80,7 +80,7 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
         "adapter_model.safetensors",
     ]
     only_pickle(adapter_root / "two")
-    with pytest.raises(ModelError, match=r"adapter two: has no adapter_config\.json or no adapter_model"):
+    with pytest.raises(ModelError, match=r"adapter two: is missing adapter_config\.json or adapter_model"):
         asyncio.run(pool.get("two"))
     assert len(engine.loads) == 1
     assert not (tmp_path / "sprung").exists()
@@ -107,7 +107,7 @@ def test_no_link_leads_out_of_a_folder_of_runs(two_versions: Path, served_model_
     (runs / "run-out").symlink_to(tmp_path / "secret")
     pool, engine = pool_of(runs, tmp_path, served_model_dir)
     for name in ("adapter-out", "run-out"):
-        with pytest.raises(ModelError, match="is a link that leads out of the root"):
+        with pytest.raises(ModelError, match="links outside the root"):
             asyncio.run(pool.get(name))
     assert engine.loads == []
 

@@ -36,7 +36,7 @@ def test_a_missing_file_is_named(tmp_path: Path, name: str) -> None:
 def test_an_empty_first_line_is_refused(tmp_path: Path, text: str) -> None:
     file = tmp_path / "key"
     file.write_text(text)
-    with pytest.raises(ServingError, match="has no key in its first line"):
+    with pytest.raises(ServingError, match="has no key on its first line"):
         read_api_key(str(file))
 
 
@@ -69,18 +69,21 @@ SECRET = "sk-hidden"
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (f"- {{name: a, key: {SECRET}}}\n- {{name: a, key: x}}", r"entry 2 \(a\) has the name of entry 1 \(a\)"),
-        (f"- {{name: a, key: {SECRET}}}\n- {{name: b, key: {SECRET}}}", r"entry 2 \(b\) has the key of entry 1 \(a\)"),
+        (f"- {{name: a, key: {SECRET}}}\n- {{name: a, key: x}}", r"entry 2 \(a\) has the same name as entry 1 \(a\)"),
+        (
+            f"- {{name: a, key: {SECRET}}}\n- {{name: b, key: {SECRET}}}",
+            r"entry 2 \(b\) has the same key as entry 1 \(a\)",
+        ),
         (
             f"- {{name: a, key: {SECRET}}}\n- {{name: b, sha256: {hashlib.sha256(SECRET.encode()).hexdigest()}}}",
-            r"entry 2 \(b\) has the key of entry 1 \(a\)",
+            r"entry 2 \(b\) has the same key as entry 1 \(a\)",
         ),
         (f"- {{name: a, keys: {SECRET}}}", r"entry 1 \(a\) has an unknown field"),
         (f"- {{name: a, {SECRET}: key}}", r"entry 1 \(a\) has an unknown field. Choose one of name, key, sha256"),
         (f"- {{name: a, key: ''}}\n- {{name: b, key: {SECRET}}}", r"entry 1 \(a\) key: string should have at least 1"),
-        (f"- {{name: a, key: '{SECRET} {SECRET}'}}", r"entry 1 \(a\) key is empty or has white space"),
-        ("- {name: a}", r"entry 1 \(a\) needs `key` or `sha256`, and not both"),
-        (f"- {{name: a, key: {SECRET}, sha256: {'a' * 64}}}", r"entry 1 \(a\) needs `key` or `sha256`, and not both"),
+        (f"- {{name: a, key: '{SECRET} {SECRET}'}}", r"entry 1 \(a\) key is empty or contains whitespace"),
+        ("- {name: a}", r"entry 1 \(a\) needs `key` or `sha256`, but not both"),
+        (f"- {{name: a, key: {SECRET}, sha256: {'a' * 64}}}", r"entry 1 \(a\) needs `key` or `sha256`, but not both"),
         (f"- {{name: a, sha256: {SECRET}}}", r"entry 1 \(a\) sha256: string should match pattern"),
         (f"- {{name: a, key: [{SECRET}]}}", r"entry 1 \(a\) key: input should be a valid string"),
         (f"- {{key: {SECRET}}}", "entry 1 name: field required"),
@@ -90,9 +93,9 @@ SECRET = "sk-hidden"
         (SECRET, "is not a list of keys"),
         ("[]", "is not a list of keys"),
         ("", "is not a list of keys"),
-        (f"- name: a\n  key: *{SECRET}", "is not valid YAML in line 2"),
-        (f"- {{name: a, {SECRET}: 1, {SECRET}: 2}}", "is not valid YAML in line 1"),
-        (f"- {{name: a, key: {SECRET}", "is not valid YAML in line"),
+        (f"- name: a\n  key: *{SECRET}", "is not valid YAML at line 2"),
+        (f"- {{name: a, {SECRET}: 1, {SECRET}: 2}}", "is not valid YAML at line 1"),
+        (f"- {{name: a, key: {SECRET}", "is not valid YAML at line"),
     ],
 )
 def test_a_fault_in_the_list_names_file_and_entry_and_shows_no_key(tmp_path: Path, text: str, message: str) -> None:

@@ -131,7 +131,7 @@ def test_clients_that_send_no_body_take_no_slot(monkeypatch: pytest.MonkeyPatch)
         assert (await ask(middleware, body=[b"a", b"b"])).body == b"ab"
         refused = await asyncio.gather(*silent)
         assert [response.status for response in refused] == [408, 408]
-        assert refused[0].error["message"] == "No part of the request body arrived for 0.05 s."
+        assert refused[0].error["message"] == "The request body stalled for 0.05 s."
 
     run_in_virtual_time(test())
 

@@ -152,7 +152,7 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
         result = raylm.train(make_config(tiny_model_dir, run.path, *settings, "export.enabled=true"))
     assert (result.export_dir, result.exported_step) == (str(run.export), 1)
     assert_has_weights(run.export, find_checkpoint(run.checkpoints, 1))
-    [record] = [record for record in caplog.records if "of the training's change" in record.message]
+    [record] = [record for record in caplog.records if "of the fine-tuning update" in record.message]
     assert record.name == "raylm.runs.worker_log", "it came from another process"
 
 

@@ -36,7 +36,7 @@ def test_a_worker_gets_no_more_cpus_than_a_node_has() -> None:
     assert plan_resources(_config(num_workers=2), nodes) == Resources(2, 3, False)
     assert plan_resources(_config(num_workers=3), nodes) == Resources(3, 2, False)
     with pytest.raises(
-        ClusterError, match="no space for 1 worker with 6 CPUs each: the cluster has 2 nodes with 4 CPUs"
+        ClusterError, match="no room for 1 worker with 6 CPUs each: the cluster has 2 nodes with 4 CPUs"
     ):
         plan_resources(_config(cpus_per_worker=6), nodes)
 
@@ -161,7 +161,7 @@ def test_more_workers_than_the_cluster_has() -> None:
         ({"accelerator_type": "H100"}, 0, True, "no node matches accelerator_type=H100"),
         ({"label_selector": {"ray.io/accelerator-type": "H100"}}, 0, True, "no node matches label_selector"),
         ({"label_selector": {"ray.io/accelerator-type": "!H100"}}, 0, False, "so the workers run on CPUs"),
-        ({}, 0, False, "so the workers run on CPUs. To ask for GPUs, set cluster.use_gpu=true"),
+        ({}, 0, False, "so the workers run on CPUs. To request GPUs, set cluster.use_gpu=true"),
         ({"use_gpu": False}, 0, False, ""),
     ],
 )
@@ -255,10 +255,10 @@ def test_workers_that_cannot_connect_are_named(ray_cluster: Any) -> None:
 def test_a_gpu_that_pytorch_cannot_use_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     monkeypatch.setattr("torch.version.cuda", "13.0")
-    with pytest.raises(ClusterError, match=r"Its CUDA 13\.0 needs a newer NVIDIA driver: from version 580 on"):
+    with pytest.raises(ClusterError, match=r"Its CUDA 13\.0 needs a newer NVIDIA driver: version 580 or later"):
         check_gpu("cluster.use_gpu")
     monkeypatch.setattr("torch.version.cuda", None)
-    with pytest.raises(ClusterError, match="It is the build for CPUs"):
+    with pytest.raises(ClusterError, match="This is its CPU build"):
         check_gpu("cluster.use_gpu")
 
 

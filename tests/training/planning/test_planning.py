@@ -341,7 +341,7 @@ def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
 def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="no such file"):
         make_plan("data.train=absent.json")
-    with pytest.raises(ModelError, match="above the maximum context"):
+    with pytest.raises(ModelError, match="exceeds the maximum context"):
         make_plan("data.max_seq_len=1024")
     with pytest.raises(ConfigError, match="is not an optimizer"):
         make_plan("optimizer.name=adamv")

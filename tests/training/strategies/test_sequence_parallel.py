@@ -48,5 +48,5 @@ def test_models_and_settings_that_cannot_be_split_are_refused(tiny_model_dir: Pa
     with torch.device("meta"):
         causal = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(tiny_model_dir))
     check_heads(causal, 4)
-    with pytest.raises(ModelError, match=r"3 ranks cannot evenly share the model's 4 heads .* Set a divisor of 2"):
+    with pytest.raises(ModelError, match=r"3 ranks cannot evenly share the model's 4 heads .* Use a divisor of 2"):
         check_heads(causal, 3)

@@ -153,13 +153,13 @@ def test_calibration_leaves_the_weights_in_their_file(tmp_path: Path) -> None:
 def test_what_cannot_be_quantized_is_refused(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(ConfigError, match="type=int2: is not a type"):
+    with pytest.raises(ConfigError, match="type=int2: is not a supported quantization type"):
         raylm.quantize(tiny_model_dir, tmp_path / "new", "int2")
     with pytest.raises(ConfigError, match=r"has no training data.*data=FILE"):
         raylm.quantize(tiny_model_dir, tmp_path / "new", "int4")
     with pytest.raises(ModelError, match="exists"):
         raylm.quantize(tiny_model_dir, tiny_model_dir, "int8")
-    with pytest.raises(ModelError, match=r"has matrices of 72 columns.*Use type=int8"):
+    with pytest.raises(ModelError, match=r"has matrices with 72 columns.*Use type=int8"):
         raylm.quantize(build_tiny_model(tmp_path / "odd", intermediate_size=72), tmp_path / "new", "int4")
     assert not (tmp_path / "new").exists()
     (tmp_path / "served").mkdir()

@@ -190,10 +190,10 @@ def _with_pooling(folder: Path) -> Path:
 @pytest.mark.parametrize(
     ("build", "message"),
     [
-        (_quantized, "is quantized already"),
+        (_quantized, "is already quantized"),
         (_without_a_layer, r"has no weights for model\.layers\.1\.mlp\.up_proj\.weight"),
         (lambda folder: _text_model(folder, "llama", "AutoModel"), r"has no weights for lm_head\.weight"),
-        (_with_nan, "not finite"),
+        (_with_nan, "NaN or infinite"),
         (_with_pooling, "sentence-transformers"),
         (lambda folder: _text_model(folder, "mixtral", num_local_experts=2), "has experts"),
         (lambda folder: _text_model(folder, "lfm2", layer_types=["conv", "full_attention"]), "has convolutions"),
@@ -220,7 +220,7 @@ def test_a_folder_with_one_wrong_tensor_does_not_get_its_name(
         write_shards(changed, folder, num_bytes=num_bytes)
 
     monkeypatch.setattr(quantize, "write_shards", write_wrongly)
-    with pytest.raises(ModelError, match=f"reads other values for {key.removesuffix('_scale')}"):
+    with pytest.raises(ModelError, match=f"reads different values for {key.removesuffix('_scale')}"):
         raylm.quantize(tiny_model_dir, tmp_path / "int8", "int8")
     assert not list(tmp_path.iterdir())
 
@@ -254,7 +254,7 @@ def test_the_losses_are_those_of_raylm_evaluate_also_after_long_prompts(kind: st
 @pytest.mark.parametrize(
     ("rows", "reason"),
     [
-        (None, "there is no evaluation data"),
+        (None, "there is no validation set"),
         ([{"prompt": "a", "chosen": "b", "rejected": "c"}], "is a preference pair"),
         (_chats(1, "x" * 300), "256"),
     ],
@@ -359,9 +359,9 @@ def test_a_change_that_a_gguf_file_loses_is_reported(tmp_path: Path, caplog: pyt
     result = raylm.export_gguf(tmp_path / "run/export", tmp_path / "bf16.gguf", "bf16")
     assert result.kept_ratio is not None
     assert result.kept_ratio < 0.9
-    assert any(record.levelname == "WARNING" and "change" in record.message for record in caplog.records)
+    assert any(record.levelname == "WARNING" and "fine-tuning update" in record.message for record in caplog.records)
 
 
 def test_a_quantized_folder_is_no_input_for_gguf(tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match="is quantized already"):
+    with pytest.raises(ModelError, match="is already quantized"):
         raylm.export_gguf(_quantized(tmp_path / "int8"), tmp_path / "model.gguf")

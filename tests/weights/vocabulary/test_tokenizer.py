@@ -292,7 +292,7 @@ def test_what_cannot_be_extended_says_so() -> None:
     for model, message in (
         (models.Unigram([("<unk>", 0.0), ("a", -1.0)], 0, False), "has a Unigram tokenizer"),
         (models.WordPiece({"[UNK]": 0, "a": 1}, unk_token="[UNK]"), "has a WordPiece tokenizer"),
-        (models.BPE({"a</w>": 0}, [], end_of_word_suffix="</w>"), "marks the inside or the end of words"),
+        (models.BPE({"a</w>": 0}, [], end_of_word_suffix="</w>"), "subword prefixes or end-of-word suffixes"),
     ):
         tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(model))
         with pytest.raises(ModelError, match=message):
