@@ -2,7 +2,7 @@
 
 Axolotl, LLaMA-Factory, TRL and ms-swift files are recognized as a whole, never by a single key, because names like
 `stage`, `model` and `adapter` mean different things in each tool. migration.yaml is the only list of their keys, and
-the tables in docs/from-TOOL.md are generated from it.
+the tables in docs/migrating.md are generated from it.
 """
 
 import re
@@ -57,7 +57,7 @@ def find_counterpart(name: str) -> str | None:
 
 def get_page_path(tool: str) -> str:
     """Returns the path of a tool's migration guide, relative to the repository."""
-    return f"docs/from-{tool.lower()}.md"
+    return f"docs/migrating.md#{tool.lower()}"
 
 
 def read_tool_table(tool: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""AdamW and Lion of bitsandbytes with 8-bit state.
+"""8-bit AdamW and Lion from bitsandbytes.
 
 The state is quantized in blocks of 256 consecutive elements, each with its own scale (arXiv:2110.02861).
 """
@@ -33,8 +33,8 @@ class _Restorable:
 
 
 class AdamW(_Restorable, AdamW8bit):
-    """arXiv:1711.05101, Algorithm 2, in 8 bits."""
+    """AdamW with 8-bit state (arXiv:1711.05101, Algorithm 2)."""
 
 
 class Lion(_Restorable, Lion8bit):
-    """arXiv:2302.06675, Algorithm 2, in 8 bits."""
+    """Lion with 8-bit state (arXiv:2302.06675, Algorithm 2)."""

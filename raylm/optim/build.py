@@ -1,4 +1,4 @@
-"""Builds an optimizer for the trainable parameters of a model."""
+"""Builds an optimizer for a model's trainable parameters."""
 
 import fnmatch
 import importlib
@@ -53,10 +53,10 @@ def build_optimizer(
     biases do not. Embeddings decay if `decay_embeddings` is set.
 
     named_parameters: all parameters that require gradients. Each belongs to exactly one group.
-    head_dims: the sizes of attention heads. Some optimizers treat a head as a block of rows; if the sizes differ by
-        layer, a block has their greatest common divisor, so that none has rows of two heads.
+    head_dims: attention head sizes. Some optimizers treat a head as a block of rows; if the sizes differ by
+        layer, the block size is their greatest common divisor, so no block spans two heads.
 
-    Raises ConfigError if a pattern of `learning_rates` matches no parameter.
+    Raises ConfigError if a `learning_rates` pattern matches no parameter.
     """
     spec = get_optimizer_spec(config.name)
     head_dim = math.gcd(*head_dims)
@@ -93,12 +93,12 @@ def build_optimizer(
 
 
 def matches_name_parts(name: str, pattern: str) -> bool:
-    """Returns whether a pattern matches whole parts of a name, between dots: `layers.1` does not match `layers.10`."""
+    """Returns whether a pattern matches whole dot-separated parts of a name: `layers.1` doesn't match `layers.10`."""
     return fnmatch.fnmatchcase(f".{name}.", f"*.{pattern.strip('.')}.*")
 
 
 def get_averaging_beta(config: OptimizerConfig) -> float | None:
-    """Returns the fraction of the averaged weights in the trained weights; None if the optimizer does not average."""
+    """Returns how much of the average is mixed into the trained weights, or None if the optimizer keeps no average."""
     spec = get_optimizer_spec(config.name)
     if not spec.averages:
         return None
@@ -119,8 +119,8 @@ def is_matrix(name: str, ndim: int) -> bool:
 
 
 def is_hidden(name: str, ndim: int) -> bool:
-    """Returns whether a parameter is a matrix of a decoder block, or the matrices of its experts, (experts, rows,
-    columns). Names of parameters in blocks contain the number of the block."""
+    """Returns whether a parameter is a decoder block's matrix or stacked expert matrices (experts, rows, columns).
+    Block parameters are recognized by the layer number in their name."""
     has_matrix_shape = ndim == 2 or (ndim == 3 and _EXPERTS.search(name) is not None)
     return has_matrix_shape and is_matrix(name, ndim) and re.search(r"(^|\.)\d+\.", name) is not None
 
@@ -138,5 +138,5 @@ def _import_optimizer_class(name: str) -> Callable[..., "Optimizer"]:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "bitsandbytes":
             raise
-        problem = f"{name} needs the package bitsandbytes."
+        problem = f"{name} needs the bitsandbytes package."
         raise ConfigError("optimizer.name", problem, suggest_extra("quantization")) from None

@@ -1,4 +1,4 @@
-"""Checks whether an optimizer supports the other settings of a run."""
+"""Checks that the optimizer is compatible with a run's other settings."""
 
 import logging
 from typing import NoReturn
@@ -19,26 +19,26 @@ def check_optimizer_use(config: TrainConfig) -> None:
     is_lisa = config.training.method == "lisa"
 
     def refuse(setting: str, remedy: str = "Set optimizer.name=adamw.") -> NoReturn:
-        raise ConfigError("optimizer.name", f"{name} excludes {setting}.", remedy)
+        raise ConfigError("optimizer.name", f"{name} can't be used with {setting}.", remedy)
 
     if not supports_strategy(name, config.strategy):
         usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))
-        remedy = f"Set training.strategy=single or ddp or fsdp, or another optimizer: {usable}."
-        refuse(f"training.strategy={config.strategy}, under which its averaged weights are not available", remedy)
+        remedy = f"Set training.strategy to single, ddp or fsdp, or use another optimizer: {usable}."
+        refuse(f"training.strategy={config.strategy}, which gives no access to its averaged weights", remedy)
     if spec.from_full_weight and config.fsdp.shard_size:
         refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")
     if spec.averages and is_lisa:
-        refuse("training.method=lisa, which frees the averages of frozen blocks")
+        refuse("training.method=lisa, which discards frozen blocks' averages")
     if spec.averages and config.training.ema_decay:
-        refuse("training.ema_decay: it averages weights itself", "Remove training.ema_decay.")
+        refuse("training.ema_decay: it already averages weights", "Remove training.ema_decay.")
     if spec.averages and schedule != "constant":
-        remedy = "Set schedule.name=constant. You can use schedule.warmup_ratio."
-        refuse(f"schedule.name={schedule}: averaging replaces the learning rate decay", remedy)
+        remedy = "Set schedule.name=constant. You can still use schedule.warmup_ratio."
+        refuse(f"schedule.name={schedule}: averaging replaces learning rate decay", remedy)
     if spec.estimates_curvature and config.objective.name != "sft":
-        refuse(f"objective.name={config.objective.name}: its curvature is estimated for the next-token loss")
+        refuse(f"objective.name={config.objective.name}: it estimates curvature from the next-token loss")
     if spec.paged and is_lisa:
         remedy = f"Set optimizer.name={name.removeprefix('paged_')}."
-        refuse("training.method=lisa: bitsandbytes never frees the pages of frozen blocks", remedy)
+        refuse("training.method=lisa: bitsandbytes never frees frozen blocks' paged memory", remedy)
     if spec.estimates_curvature and is_lisa:
         hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
         interval = config.lisa.interval_steps
@@ -48,7 +48,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
 
 
 def warn_about_default_learning_rate(config: TrainConfig) -> None:
-    """Logs a warning if the default learning rate is used, and is outside the suggested range of the optimizer."""
+    """Warns if a run uses the default learning rate and it's outside the optimizer's suggested range."""
     name = config.optimizer.name
     default = config.default_learning_rate
     low, high = suggest_learning_rates(name, default)

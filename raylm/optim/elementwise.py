@@ -1,8 +1,8 @@
-"""Optimizers that the installed libraries do not have, or implement incorrectly.
+"""Adam-mini, LAMB and Sophia-G, implemented as published.
 
-In pytorch-optimizer 4.1.0, Adam-mini partitions parameters as in the first version of the paper. LAMB does not correct
-the bias of the second moment, applies weight decay outside the trust ratio and limits the norm of the weight to 10. Of
-Sophia, there is only Sophia-H.
+We can't use pytorch-optimizer 4.1.0 for these. Its Adam-mini partitions parameters as in the paper's first version. Its
+LAMB skips second-moment bias correction, applies weight decay outside the trust ratio and caps the weight norm at 10.
+Its only Sophia variant is Sophia-H.
 """
 
 import math
@@ -18,8 +18,7 @@ _SCALE_TYPES = ("channel", "tensor")
 
 
 class UpdateRule(torch.optim.Optimizer, ABC):
-    """Updates one parameter at a time. The table (optim/registry.py) has the options of each rule and their
-    defaults."""
+    """Base class for optimizers that update one parameter at a time. Options and defaults are in optim/registry.py."""
 
     def __init__(
         self, params: Iterable[Tensor] | Iterable[dict[str, Any]], lr: float, weight_decay: float = 0.0, **options: Any
@@ -27,7 +26,7 @@ class UpdateRule(torch.optim.Optimizer, ABC):
         """Raises ValueError for an option outside its range."""
         for name, value in options.items():
             if name == "betas" and (len(value) != 2 or not all(0 <= beta < 1 for beta in value)):
-                raise ValueError(f"betas must be two numbers from 0 to below 1, not {list(value)}")
+                raise ValueError(f"betas must be two numbers in [0, 1), not {list(value)}")
             if name in _COUNTS and (value < 1 or value != int(value)):
                 raise ValueError(f"{name} must be a positive integer, not {value!r}")
             if name == "scale_type" and value not in _SCALE_TYPES:
@@ -51,8 +50,7 @@ class UpdateRule(torch.optim.Optimizer, ABC):
 
 
 def compute_adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[str, Any]) -> Tensor:
-    """Returns the update of Adam for a learning rate of 1. `state` holds the moments. Source: arXiv:1412.6980,
-    Algorithm 1."""
+    """Returns Adam's update at learning rate 1 (arXiv:1412.6980, Algorithm 1). `state` holds the moments."""
     if "exp_avg" not in state:
         state["step"] = torch.tensor(0.0)
         state["exp_avg"] = torch.zeros_like(gradient)
@@ -69,14 +67,14 @@ def compute_adam_direction(group: dict[str, Any], gradient: Tensor, state: dict[
 
 
 class AdamMini(UpdateRule):
-    """arXiv:2406.16793, Algorithms 1 and 3: one second moment for each block of Hessian structure.
+    """Adam with one second moment per Hessian block (arXiv:2406.16793, Algorithms 1 and 3).
 
-    A matrix has one for each row. Rows are outputs or tokens if weights are stored as in torch.nn.Linear, and inputs in
-    GPT-2 and GPT-OSS. Queries and keys have one for each head of `block_rows` rows. A vector has one.
+    A block is a matrix row, a query or key head (`block_rows` rows), or a whole vector. Rows are outputs or tokens in
+    torch.nn.Linear's layout, and inputs in GPT-2 and GPT-OSS.
     """
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """Applies Adam with the mean of the squared gradients of each block as its second moment."""
+        """Applies Adam, using each block's mean squared gradient as its second moment."""
         num_blocks = 1
         if parameter.ndim > 1:
             num_blocks = math.prod(parameter.shape[:-1]) // group.get("block_rows", 1)
@@ -97,7 +95,7 @@ class AdamMini(UpdateRule):
 
 
 class Lamb(UpdateRule):
-    """arXiv:1904.00962, Algorithm 2, with phi as the identity function."""
+    """LAMB (arXiv:1904.00962, Algorithm 2), with phi as the identity function."""
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
         """Applies Adam's update with weight decay, scaled by the trust ratio: weight norm / update norm."""
@@ -109,16 +107,15 @@ class Lamb(UpdateRule):
 
 
 class Sophia(UpdateRule):
-    """Sophia-G: arXiv:2305.14342, Algorithm 3 with the estimator of Algorithm 2 (Gauss-Newton-Bartlett).
+    """Sophia-G (arXiv:2305.14342, Algorithm 3), with the Gauss-Newton-Bartlett estimator (Algorithm 2).
 
-    The size of an update is the learning rate if the momentum is larger than gamma x curvature, and smaller otherwise.
-    A callback estimates the curvature (training/callbacks/hessian.py): it sets `num_sampled_labels` for a step, which
-    then has the gradients of the mean loss over these labels, and changes only the estimate.
+    Updates are clipped to the learning rate wherever momentum exceeds gamma x curvature. To estimate the curvature,
+    training/callbacks/hessian.py sets `num_sampled_labels` and takes a step with the mean loss's gradients over those
+    labels. That step changes only the estimate.
     """
 
     def update(self, group: dict[str, Any], parameter: Tensor, gradient: Tensor, state: dict[str, Any]) -> None:
-        """Updates the estimate of the Hessian's diagonal if `num_sampled_labels` is set, and otherwise the
-        parameter."""
+        """Updates the parameter, or only its Hessian diagonal estimate if `num_sampled_labels` is set."""
         if "hessian" not in state:
             state["exp_avg"] = torch.zeros_like(parameter)
             state["hessian"] = torch.zeros_like(parameter)

@@ -1,8 +1,8 @@
-"""Dynamic loss scaling for fp16 steps, with the rules of torch.amp.GradScaler, for gradients that may be sharded.
+"""Dynamic fp16 loss scaling that follows torch.amp.GradScaler but supports sharded gradients.
 
-The loss is multiplied by a scale, because small gradients would become 0 in fp16. Gradients are unscaled before they
-are clipped. If the gradient norm is not finite, the step is skipped and the scale is reduced. The norm includes all
-ranks, so they decide alike without another collective. torch's class checks only local gradients.
+Scaling the loss keeps small gradients from underflowing. Gradients are unscaled before clipping, and a non-finite norm
+skips the step and lowers the scale. PyTorch checks only local gradients; we use the global norm, so all ranks agree
+without an extra collective.
 """
 
 import math
@@ -23,10 +23,10 @@ _KEYS = ("scale", "growth_tracker", "overflows")
 
 
 class LossScaler:
-    """The loss scale of a run.
+    """Tracks a run's loss scale.
 
     overflows: number of skipped steps.
-    growth_tracker: number of steps since the last change of the scale.
+    growth_tracker: number of steps since the scale last changed.
     """
 
     def __init__(self, *, initial: float = INITIAL_SCALE, growth_interval: int = GROWTH_INTERVAL) -> None:
@@ -36,7 +36,7 @@ class LossScaler:
         self._interval = growth_interval
 
     def unscale(self, optimizer: torch.optim.Optimizer) -> None:
-        """Divides the gradients of an optimizer's parameters by the scale."""
+        """Divides an optimizer's gradients by the scale."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:

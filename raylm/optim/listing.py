@@ -1,4 +1,4 @@
-"""The table of optimizers as text, for `raylm optim list`. Imports no optimizer."""
+"""Formats the table for `raylm optim list` without importing any optimizer."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -32,7 +32,7 @@ def _describe_optimizer(name: str, spec: OptimizerSpec) -> dict[str, Any]:
 
 
 def format_optimizer_cells(description: Mapping[str, Any]) -> tuple[str, ...]:
-    """Returns the cells of a row of the table, in the order of HEADER."""
+    """Returns one optimizer's table cells, in HEADER order."""
     low, high = description["learning_rates"]
     strategies = "all" if len(description["strategies"]) == len(STRATEGIES) else ", ".join(description["strategies"])
     lisa = "yes" if description["lisa"] else "no"

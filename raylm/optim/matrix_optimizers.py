@@ -1,9 +1,9 @@
-"""Muon, GaLore and APOLLO. They update the matrices inside decoder blocks, and AdamW updates all other parameters.
+"""Muon, GaLore and APOLLO, which update decoder block matrices and leave other parameters to AdamW.
 
-They are not taken from the libraries, for these reasons. torch.optim's Muon always orthogonalizes in bfloat16, which is
-several times slower than fp32 on CPUs without bfloat16 products. pytorch-optimizer 4.1.0 keeps GaLore's projection in
-an object that checkpoints cannot store. Its APOLLO projects the scaled gradient back, so updates have a low rank; the
-paper scales the full gradient.
+The library versions don't fit. torch.optim's Muon always orthogonalizes in bf16, which is several times slower than
+fp32 on CPUs without native support. pytorch-optimizer 4.1.0 keeps GaLore's projection in an object that checkpoints
+can't store. Its APOLLO projects the scaled gradient back, giving low-rank updates, whereas the paper scales the full
+gradient.
 """
 
 from abc import abstractmethod
@@ -18,9 +18,9 @@ from raylm.utils.dtypes import has_native_bf16
 
 
 class MatrixRule(UpdateRule):
-    """Groups with `hidden` set use `update`, all others torch.optim's AdamW.
+    """Applies `update` to groups marked `hidden`, and torch.optim's AdamW to the rest.
 
-    A matrix is (rows, columns), or (experts, rows, columns) for those of all experts.
+    Matrices are (rows, columns), or (experts, rows, columns) for stacked experts.
     """
 
     counts_on_device = True
@@ -42,7 +42,7 @@ class MatrixRule(UpdateRule):
 
 
 class Muon(MatrixRule):
-    """arXiv:2502.16982, Algorithm 1, with updates scaled to the size of AdamW's.
+    """Muon (arXiv:2502.16982, Algorithm 1), with updates scaled to match AdamW's.
 
     Momentum is an average, not a sum, as in torch.optim. The orthogonalization removes the difference in scale.
     """
@@ -59,7 +59,7 @@ class Muon(MatrixRule):
 
 
 def orthogonalize(matrix: Tensor, steps: int) -> Tensor:
-    """Returns approximately the nearest matrix with orthonormal rows or columns, by Newton-Schulz iteration.
+    """Approximates the nearest matrix with orthonormal rows or columns by Newton-Schulz iteration.
 
     matrix: (…, rows, columns).
     """
@@ -109,9 +109,9 @@ class _LowRank(MatrixRule):
 
 
 class GaLore(_LowRank):
-    """arXiv:2403.03507, Algorithm 2: Adam in the space of the gradient's largest singular vectors.
+    """Adam in the subspace of the gradient's top singular vectors (arXiv:2403.03507, Algorithm 2).
 
-    interval_steps is the paper's subspace change frequency T, scale its alpha.
+    interval_steps is the paper's subspace change frequency T, and scale is its alpha.
     """
 
     def _make_projection(self, gradient: Tensor, rank: int, projection_index: int) -> Tensor:
@@ -126,7 +126,7 @@ class GaLore(_LowRank):
 
 
 class Apollo(_LowRank):
-    """arXiv:2412.05270, Algorithm 1: the gradient, each channel scaled as Adam scales it in a random projection.
+    """Scales each gradient channel as Adam would in a random projection (arXiv:2412.05270, Algorithm 1).
 
     scale_type=tensor uses one scale for the matrix (APOLLO-Mini, with rank=1 and scale=11.3, the square root of 128).
     max_growth limits the growth of the update's norm from one step to the next: the paper's gamma.

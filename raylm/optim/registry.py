@@ -1,4 +1,4 @@
-"""The table of optimizers. It can be read without importing torch."""
+"""The supported optimizers and their properties. Doesn't import torch."""
 
 from dataclasses import dataclass, replace
 from typing import Any, Literal
@@ -12,11 +12,11 @@ class OptimizerSpec:
     """An optimizer and its properties.
 
     factory: "package.module:attribute", imported on use.
-    source: publication of the update rule.
-    options: keyword arguments, with the defaults of `source`.
-    learning_rates: suggested range of the peak learning rate for full fine-tuning.
+    source: the paper that defines the update rule.
+    options: keyword arguments, with the paper's defaults.
+    learning_rates: suggested peak learning rate range for full fine-tuning.
     decay: "decoupled", or "L2" if it is added to the gradient.
-    state: numbers per weight of a matrix, in fp32 unless noted.
+    state: values stored per matrix element, in fp32 unless noted.
     eight_bit: number of 8-bit tensors in the state.
     from_full_weight: values that it computes from a full weight. Empty for elementwise updates. If it is set, one rank
     gathers each sharded weight and updates it.
@@ -47,7 +47,7 @@ class OptimizerSpec:
 
     @property
     def paged(self) -> bool:
-        """True if its state is in memory pages, which bitsandbytes never frees."""
+        """Whether the state lives in paged memory, which bitsandbytes never frees."""
         return bool(self.options.get("is_paged"))
 
 
@@ -81,7 +81,7 @@ OPTIMIZERS = {
         learning_rates=(1e-4, 0.01),
         state="rows + columns",
         from_full_weight="rows, columns, norms of weight and update",
-        note="the size of a step is min(learning rate, 1/sqrt(t)) times the root mean square of the weight.",
+        note="the step size is min(learning rate, 1/sqrt(t)) times the weight's root mean square.",
     ),
     "adagrad": OptimizerSpec(
         "torch.optim:Adagrad",
@@ -104,7 +104,7 @@ OPTIMIZERS = {
         state="1 + rows",
         from_full_weight="means of squares over rows and heads",
         group_heads=True,
-        note="one second moment per row of a matrix, per head of q_proj, k_proj, query and key, or per vector.",
+        note="one second moment per matrix row, attention head (q_proj, k_proj, query, key) or vector.",
     ),
     "adamax": OptimizerSpec(
         "torch.optim:Adamax",
@@ -147,7 +147,7 @@ OPTIMIZERS = {
         {"betas": (0.9, 0.999, 0.9999), "alpha": 5.0, "eps": 1e-8, "weight_decouple": True},
         state="3",
         counters=_COUNT,
-        note="set t_alpha_beta3 to the number of steps for the paper's warm-up of alpha and beta3.",
+        note="set t_alpha_beta3 to the number of steps for the paper's alpha and beta3 warmup.",
     ),
     "apollo": OptimizerSpec(
         "raylm.optim.matrix_optimizers:Apollo",
@@ -278,7 +278,7 @@ OPTIMIZERS = {
     ),
     "sgd": OptimizerSpec(
         "torch.optim:SGD",
-        "Sutskever and others, ICML 2013",
+        "Sutskever et al., ICML 2013",
         {"momentum": 0.9},
         learning_rates=(1e-4, 0.1),
         decay="L2",
@@ -302,7 +302,7 @@ OPTIMIZERS = {
         from_full_weight="products of the matrix with itself, and their eigenvectors",
         mixes_rows=True,
         counters=_COUNT,
-        note="sides longer than max_precondition_dim have no basis. The first step only computes the bases.",
+        note="dimensions above max_precondition_dim aren't preconditioned. The first step only computes the bases.",
     ),
     "sophia": OptimizerSpec(
         "raylm.optim.elementwise:Sophia",
@@ -310,11 +310,11 @@ OPTIMIZERS = {
         {"betas": (0.96, 0.99), "gamma": 0.05, "eps": 1e-12, "hessian_interval_steps": 10},
         learning_rates=(5e-7, 5e-05),
         estimates_curvature=True,
-        note="Sophia-G: an extra pass over every hessian_interval_steps-th global batch estimates the curvature.",
+        note="Sophia-G: estimates curvature with an extra pass over the batch every hessian_interval_steps steps.",
     ),
     "yogi": OptimizerSpec(
         "pytorch_optimizer:Yogi",
-        "Zaheer and others, NeurIPS 2018, Algorithm 2",
+        "Zaheer et al., NeurIPS 2018, Algorithm 2",
         {"betas": (0.9, 0.999), "initial_accumulator": 1e-6, "eps": 1e-3},
         learning_rates=(1e-5, 1e-3),
         counters=_COUNT,
@@ -323,7 +323,7 @@ OPTIMIZERS = {
 
 for _name in ("adamw_8bit", "lion_8bit"):
     _spec = OPTIMIZERS[_name]
-    _note = f"{_name} with state in pages that the driver moves between GPU and host memory."
+    _note = f"{_name} with paged state, which the CUDA driver moves between GPU and host memory."
     OPTIMIZERS[f"paged_{_name}"] = replace(_spec, options={**_spec.options, "is_paged": True}, note=_note)
 
 
@@ -335,8 +335,8 @@ def get_optimizer_spec(name: str) -> OptimizerSpec:
 
 
 def suggest_learning_rates(name: str, default_learning_rate: float) -> tuple[float, float]:
-    """Returns the range of learning rates of an optimizer, scaled like the default rate of a run: ten times higher for
-    LoRA than for full fine-tuning. Raises ConfigError for an unknown name."""
+    """Returns an optimizer's learning rate range, scaled like the run's default rate (10x higher for LoRA than for full
+    fine-tuning). Raises ConfigError for an unknown name."""
     factor = default_learning_rate / BASE_LEARNING_RATE
     low, high = (float(f"{rate * factor:.6g}") for rate in get_optimizer_spec(name).learning_rates)
     return low, high

@@ -14,19 +14,18 @@ SHAPES: dict[str, Shape] = {
     "polynomial": lambda progress, config: float((1.0 - progress) ** config.power),
     "wsd": lambda progress, config: min(1.0, (1.0 - progress) / config.decay_ratio),  # arXiv:2404.06395, section 4
 }
-"""Name -> function of the progress after warm-up (0 to 1). Its value is 0 at the minimum and 1 at the peak learning
-rate."""
+"""Schedule shapes by name. Each maps progress after warmup (0 to 1) to a value from 0 (minimum rate) to 1 (peak)."""
 
 
 def count_warmup_steps(config: ScheduleConfig, num_steps: int) -> int:
-    """Returns the number of warm-up steps of a run with `num_steps` steps."""
+    """Returns the number of warmup steps in a run of `num_steps` steps."""
     return math.ceil(config.warmup_ratio * num_steps) or config.warmup_steps
 
 
 def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: int) -> float:
-    """Returns the factor of the peak learning rate at `step`, counted from 0, of a run with `num_steps` steps.
+    """Returns the peak learning rate's multiplier at zero-based `step`, in a run of `num_steps` steps.
 
-    The last step of the warm-up has the peak, so the learning rate of the first step is not 0 in a linear warm-up.
+    The rate peaks on the last warmup step, so a linear warmup starts above 0.
     """
     warmup = count_warmup_steps(config, num_steps)
     if step + 1 < warmup and config.warmup_type == "log":

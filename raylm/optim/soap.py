@@ -1,7 +1,7 @@
 """SOAP with state that can be saved and sharded by name.
 
-pytorch-optimizer keeps the statistics of rows and columns and their eigenbases in lists in the state of a parameter.
-Here they are separate tensors (`gram_0`, `basis_0`, …), which are only put into lists during a step.
+pytorch-optimizer keeps each parameter's row and column statistics and eigenbases in lists. We store them as separate
+tensors (`gram_0`, `basis_0`, …) and build the lists only during a step.
 """
 
 from typing import Any
@@ -15,8 +15,8 @@ _FROM_GROUP = ("precondition_frequency", "shampoo_beta")
 
 
 class Soap(SOAP):
-    """arXiv:2409.11321, Algorithm 3. The first step of a parameter computes its bases and does not change the weight,
-    as in the authors' code. Use it with `count_per_parameter`, because it counts steps per group."""
+    """SOAP (arXiv:2409.11321, Algorithm 3). As in the authors' code, a parameter's first step only computes its bases.
+    Wrap this class in `count_per_parameter`, because it counts steps per group."""
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:

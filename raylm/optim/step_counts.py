@@ -1,9 +1,8 @@
-"""Counts steps per parameter for optimizers that count them per parameter group.
+"""Counts steps per parameter for optimizers that count them per group.
 
-A count per group is wrong if the parameters of a group have taken different numbers of steps (LISA). It would also be
-lost when state is saved or sharded by parameter. Here, such values of a group are stored in the state of each
-parameter, as 0-d float64 tensors in host memory. For each step, groups are split so that all parameters of a group have
-equal values.
+A group's count is wrong when its parameters have taken different numbers of steps (LISA), and is lost when state is
+saved or sharded by parameter. We keep the counters in each parameter's state instead, as 0-d float64 tensors in host
+memory. Each step splits the groups so that a group's parameters share the same values.
 """
 
 from functools import lru_cache
@@ -14,8 +13,7 @@ import torch
 
 @lru_cache
 def count_per_parameter(cls: type[torch.optim.Optimizer], names: tuple[str, ...]) -> type[torch.optim.Optimizer]:
-    """Returns a subclass of an optimizer that stores these values of a group, such as `step`, for each parameter. They
-    must be numbers."""
+    """Returns an optimizer subclass that stores the given numeric group values, such as `step`, per parameter."""
     return type(cls.__name__, (_CountsPerParameter, cls), {"_counters": names})
 
 

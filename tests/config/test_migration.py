@@ -81,12 +81,21 @@ def test_each_key_has_one_row_with_valid_settings(tool: str) -> None:
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-def test_the_only_table_of_a_page_is_that_of_the_message(tool: str, request: pytest.FixtureRequest) -> None:
-    table = f"| {tool} | raylm |\n|---|---|\n"
-    for keys, advice in read_tool_table(tool).items():
-        table += f"| `{keys.replace(', ', '`, `')}` | {advice} |\n"
-    page = ROOT / get_page_path(tool)
+def test_the_message_points_to_the_tools_section(tool: str) -> None:
+    path, anchor = get_page_path(tool).split("#")
+    assert f"\n## {anchor}\n" in (ROOT / path).read_text(encoding="utf-8").lower()
+
+
+def test_the_guides_tables_match_the_message(request: pytest.FixtureRequest) -> None:
+    """Only TRL gets its own table, because its users often have a script rather than a file to translate."""
+    source = yaml.safe_load((ROOT / "raylm/config/migration.yaml").read_text(encoding="utf-8"))
+    expected = []
+    for name, header in (("TRL", "TRL"), ("all", "Argument")):
+        rows = [f"| `{keys.replace(', ', '`, `')}` | {advice} |\n" for keys, advice in source[name].items()]
+        expected.append(f"| {header} | raylm |\n|---|---|\n{''.join(rows)}")
+    page = ROOT / "docs/migrating.md"
     if request.config.getoption("--write-docs"):
-        page.write_text(TABLE.sub(table, page.read_text(encoding="utf-8"), count=1), encoding="utf-8")
+        remaining = iter(expected)
+        page.write_text(TABLE.sub(lambda _: next(remaining), page.read_text(encoding="utf-8")), encoding="utf-8")
     tables = [match[0] for match in TABLE.finditer(page.read_text(encoding="utf-8"))]
-    assert tables == [table], "run: pytest tests/config/test_migration.py --write-docs"
+    assert tables == expected, "run: pytest tests/config/test_migration.py --write-docs"

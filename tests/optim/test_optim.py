@@ -127,7 +127,7 @@ def test_invalid_options_of_our_optimizers_are_rejected(name: str, options: dict
 def test_the_error_names_a_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "raylm.optim.bnb_8bit", raising=False)
     monkeypatch.setitem(sys.modules, "bitsandbytes.optim", None)
-    with pytest.raises(ConfigError, match=r"adamw_8bit needs the package bitsandbytes\. .* '\.\[quantization\]'"):
+    with pytest.raises(ConfigError, match=r"adamw_8bit needs the bitsandbytes package\. .* '\.\[quantization\]'"):
         check_optimizer(OptimizerConfig(name="adamw_8bit"))
 
 

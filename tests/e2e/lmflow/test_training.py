@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 FULL = "run_finetune.sh"
 LORA = "run_finetune_with_lora.sh --conversation_template llama2"
 REWARD = "run_reward_modeling.sh"
-EXTEND = "vocab_extension: convert_json_to_txt.sh, train_tokenizer.sh, merge_tokenizer.sh"
+EXTEND = "vocab_extension: train_tokenizer.sh, merge_tokenizer.sh"
 
 
 def read_series(run: Path, metric: str = "train/loss") -> list[float]:
@@ -70,7 +70,7 @@ def test_the_list_has_all_templates_of_lmflow(shell: Shell, command: str) -> Non
     assert set(TEMPLATES) <= set(re.findall(r"\w+", shell.run(command)))
 
 
-@covers("--conversation_template: shows a row in the template, and marks the trained tokens")
+@covers("--conversation_template: preview a row and its trained tokens")
 def test_each_template_trains_the_answer_and_not_the_question(shell: Shell, command: str) -> None:
     assert "<|start_header_id|>user<|end_header_id|>" in shell.run(command)
     for template in TEMPLATES:
