@@ -317,7 +317,7 @@ def _check_hyperparameters(values: Mapping[str, JsonValue], config: TrainConfig)
     if settings:
         remedy += f" To keep the values, set `{_format_settings(settings)}`."
     if untranslated:
-        remedy += f" For {', '.join(untranslated)}, see docs/training.md#your-deepspeed-file."
+        remedy += f" For {', '.join(untranslated)}, see docs/multi-gpu.md#your-deepspeed-file."
     raise ConfigError("deepspeed.config", "the file can't set batch sizes, the optimizer or the schedule.", remedy)
 
 

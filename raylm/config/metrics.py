@@ -46,7 +46,7 @@ class MlflowConfig(BaseConfig):
 
 
 class MetricsConfig(BaseConfig):
-    """Trackers that receive the metrics (docs/tracking.md). metrics.jsonl and the report are always written."""
+    """Trackers that receive the metrics (docs/metrics.md). metrics.jsonl and the report are always written."""
 
     report_to: tuple[TrackerName, ...] = ("tensorboard",)
     """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""

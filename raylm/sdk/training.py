@@ -133,7 +133,7 @@ def sweep(
 
     Args:
         config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-            `space`, `search` and `scheduler` accept Ray Tune objects (docs/sweeps.md#objects-of-ray-tune).
+            `space`, `search` and `scheduler` accept Ray Tune objects (docs/sweeps.md#using-ray-tune-objects).
         overrides: Settings that override `config`. Training settings apply to all trials.
             With `resume`, they may change the budget.
         resume: Folder of a sweep to continue, instead of `config`.

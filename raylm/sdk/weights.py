@@ -78,7 +78,7 @@ def quantize(
 
 @shows_log
 def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> GgufResult:
-    """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/gguf.md).
+    """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/exports.md).
 
     Args:
         model: Run directory, folder, URI or Hub ID.
@@ -127,7 +127,7 @@ def push_to_hub(model: str | Path, repository: str) -> str:
 def extend_vocabulary(
     config: str | Path | Mapping[str, Any] | VocabularyConfig, overrides: Overrides = ()
 ) -> VocabularyResult:
-    """Adds tokens to a tokenizer and to its model, and writes both to a folder (docs/vocabulary.md).
+    """Adds tokens to a tokenizer and to its model, and writes both to a folder (docs/exports.md).
 
     The tokens are listed in the configuration, or learned from a corpus.
 

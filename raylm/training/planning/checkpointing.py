@@ -61,7 +61,7 @@ def advise_checkpointing(
 
 
 def _has_uncounted_activations(config: TrainConfig, model: "PreTrainedModel") -> bool:
-    """Returns whether a run without checkpointing could need much more memory than planned (docs/plan.md)."""
+    """Returns whether a run without checkpointing could need much more memory than planned (docs/memory.md)."""
     attention: str = config.model.attention
     window = getattr(model.config.get_text_config(), "sliding_window", None)
     if attention == "segments" or (window and window < config.data.max_seq_len):  # these can store attention masks

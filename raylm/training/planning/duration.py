@@ -22,7 +22,7 @@ from raylm.utils.dtypes import has_native_bf16
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
-# The lowest and highest fraction of the peak that a run is expected to reach. docs/plan.md has the sources.
+# The lowest and highest fraction of the peak that a run is expected to reach. docs/memory.md has the sources.
 _CPU_UTILIZATION = (0.3, 1.0)
 _CPU_BF16_UTILIZATION = (0.05, 0.7)
 _GPU_UTILIZATION = (0.25, 0.9)
