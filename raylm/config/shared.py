@@ -29,7 +29,7 @@ class RunConfig(BaseConfig):
     """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With a URI such as
     `s3://bucket/runs`, the whole run is stored there, so nodes don't need a shared file system."""
     seed: int = Field(default=0, ge=0, lt=2**31)
-    """Random seed for data order, dropout and weight initialization."""
+    """Random seed for data order, dropout and newly initialized weights."""
     overwrite: bool = False
     """Delete any earlier run in `run.dir` first. Only files that raylm wrote are deleted."""
 

@@ -162,7 +162,7 @@ class BudgetConfig(BaseConfig):
 
 
 class ResourcesConfig(WorkerPlacementConfig):
-    """Resources per trial. Placement options override the base configuration's `cluster` section."""
+    """Resources per trial. Placement options override their counterparts in the base's `cluster` section."""
 
     num_workers: Annotated[int, Field(ge=1)] | None = None
     """Number of training workers. Default: `cluster.num_workers` from `base`."""

@@ -240,7 +240,7 @@ class LoraConfig(BaseConfig):
     models, feed-forward layers also need `expert_rank`."""
     expert_rank: Annotated[int, Field(ge=0)] | Literal["auto"] = 0
     """LoRA rank for each expert in a mixture-of-experts model. 0 leaves experts frozen. `auto`: `rank` divided by the
-    number of experts per token. If you train experts, serve the exported model instead of the adapter."""
+    number of experts per token. An adapter with experts cannot be served, so serve the exported model."""
     expert_alpha: float | None = Field(default=None, gt=0)
     """LoRA alpha for experts. By default, they get the same scale as the other adapters."""
     use_rslora: bool = False
