@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
 from raylm.errors import ConfigError
-from raylm.utils.formatting import join_names
+from raylm.utils.formatting import format_count, join_names
 from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.urls import to_local_path
 
@@ -139,7 +139,7 @@ def _convert(options: Namespace) -> None:
     print(
         json.dumps({"rows": num_rows, "target": options.target})
         if options.json
-        else f"{num_rows} rows: {options.target}"
+        else f"{format_count(num_rows, 'row')}: {options.target}"
     )
 
 

@@ -95,7 +95,7 @@ def _deploy(options: Namespace) -> None:
             raise ConfigError("app_name", "is empty.", "Name the application.")
         if others := [item for item in arguments if not item.startswith(("app_name=", "cluster_address="))]:
             remedy = "Only app_name=… and cluster_address=… are allowed."
-            raise ConfigError(others[0], "cannot be combined with this option.", remedy)
+            raise ConfigError(others[0], "can't be combined with this option.", remedy)
         if options.delete:
             deleted = delete_deployment(address, app_name)
             _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)

@@ -36,7 +36,7 @@ def _serve_ui(options: Namespace) -> None:
     config = load_ui_config(folder or {}, settings)
     with raylm.serve_ui(config) as page, ExitStack() as cleanup:
         token_file = config.token_file
-        # A file or a pipe is a log, as that of a Ray job, a container or systemd. Only a terminal gets the token.
+        # A file or pipe is a log (from a Ray job, a container or systemd). Only a terminal gets the token.
         shows_token = sys.stdout.isatty() and not options.json
         if not shows_token and token_file is None:
             private_file = cleanup.enter_context(tempfile.NamedTemporaryFile("w", prefix="raylm-ui-token-"))
@@ -53,7 +53,7 @@ def _serve_ui(options: Namespace) -> None:
 
 
 def _describe_page(page: "UiEndpoint", token_file: str | None) -> str:
-    """Returns how to open the page. token_file: named in place of the token, unless it is None."""
+    """Returns how to open the web UI. token_file: named in place of the token, unless it is None."""
     if token_file is None:
         return f"Web UI for {page.folder} (Ctrl-C to stop):\n{page.login_url}"
     return f"Web UI for {page.folder}: {page.url}/\nThe token is in {token_file}, to keep it out of logs."

@@ -184,7 +184,7 @@ def check_deepspeed_json(config: TrainConfig) -> None:
     }
     if unsupported:
         problem = f"raylm does not support {_format_settings(unsupported)}."
-        raise ConfigError("deepspeed.config", problem, "Remove these keys. docs/training.md lists what is supported.")
+        raise ConfigError("deepspeed.config", problem, "Remove these keys. See docs/multi-gpu.md#your-deepspeed-file.")
     _check_hyperparameters(hyperparameters, config)
     if overridden := find_overridden_settings(config):
         logger.warning("deepspeed.config: the run overrides the file with %s.", _format_settings(overridden))

@@ -226,7 +226,7 @@ def build_distribution(dimension: DimensionConfig) -> "Domain":
 
 
 def _translate_distribution(domain: "Domain") -> dict[str, Any]:
-    """Returns the dimension whose random values have the same distribution as those of Ray Tune."""
+    """Returns the dimension that samples from the same distribution as Ray Tune."""
     from ray.tune.search import sample
 
     sampler = domain.get_sampler()

@@ -119,7 +119,7 @@ class ModelArgs(ActorPlacementConfig):
     `cluster.placement_strategy`."""
     tool_call_parser: str = Field(default="auto", min_length=1)
     """A vLLM tool call parser, `none`, or `auto` to detect it from the chat template when that's unambiguous
-    (docs/serving.md)."""
+    (docs/serving.md#tool-calling)."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: AbsoluteLocation | None = None

@@ -138,7 +138,7 @@ class TrainerConfig(BaseConfig):
 
     @property
     def checkpointing_interval(self) -> int:
-        """Gradient checkpointing applies to every n-th decoder block. 0 for none, also while it is `auto`."""
+        """Gradient checkpointing applies to every n-th decoder block. 0 for none, and while it is `auto`."""
         if isinstance(self.gradient_checkpointing, str):
             return int(self.gradient_checkpointing == "offload")
         return int(self.gradient_checkpointing)
@@ -295,7 +295,7 @@ class DeepspeedConfig(BaseConfig):
     config: LocalPath | dict[str, Any] | None = None
     """Your own DeepSpeed configuration, as a JSON file path or inline. Implies `training.strategy=deepspeed`. It
     supplies ZeRO tuning, plus the stage, offloading and precision unless you set them. Batch sizes, the optimizer and
-    the schedule come from raylm's settings (docs/training.md)."""
+    the schedule come from raylm's settings (docs/multi-gpu.md#your-deepspeed-file)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:

@@ -26,7 +26,7 @@ def find_probe(model: str, revision: str | None = None) -> Probe | None:
 
 
 def needs_more_than_bf16(model: str) -> bool:
-    """Returns whether bf16 would lose an update that the model's files preserve. model: folder or Hub id."""
+    """Returns whether bf16 would lose an update that the model's files preserve. model: folder or Hub ID."""
     probe = find_probe(model)
     return probe is not None and probe.loses_change_in("bf16")
 

@@ -40,7 +40,7 @@ def check_speculation_conflicts(
     if config is not None:
         for key in ("speculative_config", "worker_extension_cls"):
             if key in engine:
-                raise ConfigError(f"engine.{key}", "cannot be combined with speculation.", "Remove one of them.")
+                raise ConfigError(f"engine.{key}", "can't be combined with speculation.", "Remove one of them.")
     elif not use_gpu and engine.get("speculative_config") and "worker_extension_cls" in engine:
         raise ConfigError(
             "engine.worker_extension_cls",
@@ -80,7 +80,7 @@ def make_speculative_config(
 
     Downloads the configurations and tokenizers of models on the Hub.
 
-    target: Hub id or folder of the model, as returned by `resolve_model_folder`.
+    target: Hub ID or folder of the model, as returned by `resolve_model_folder`.
     max_model_len: maximum number of tokens of a request, by default the model's.
     """
     target_config = read_config_json(target)

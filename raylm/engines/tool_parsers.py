@@ -92,7 +92,7 @@ def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: st
 
 
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
-    """Returns the folder with a model's tokenizer and chat template. model: folder or Hub id, see
+    """Returns the folder with a model's tokenizer and chat template. model: folder or Hub ID, see
     `fetch_model_files`."""
     names = ("chat_template.jinja", "tokenizer_config.json", "tokenizer.json")
     revision = engine.get("tokenizer_revision") or engine.get("revision")
@@ -100,7 +100,7 @@ def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:
-    """Returns whether a server has no chat template. model: folder or Hub id. False if its files are not available."""
+    """Returns whether a server has no chat template. model: folder or Hub ID. False if its files are not available."""
     folder = find_tokenizer_folder(model, engine)
     return Path(folder).is_dir() and not read_chat_template(engine, folder)
 

@@ -170,7 +170,7 @@ def load_engine(
     options: Mapping[str, Any] | None = None,
     asynchronous: bool = False,
 ) -> "LLM | AsyncLLM":
-    """Returns a vLLM engine for a Hub id or folder: an LLM or, if asynchronous, an AsyncLLM.
+    """Returns a vLLM engine for a Hub ID or folder: an LLM or, if asynchronous, an AsyncLLM.
 
     max_model_len: None for as much of the model's context as fits.
     options: extra arguments under vLLM's names, which override ours. Raises ConfigError for an unknown option, and

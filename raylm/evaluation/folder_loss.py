@@ -80,7 +80,7 @@ def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:
 
 
 def _prepare_for_cpu(model: "PreTrainedModel", stack: ExitStack) -> FrozenModel:
-    """Converts the weights outside of the decoder blocks to fp32. Those of the blocks are converted in each call, until
+    """Converts the weights outside the decoder blocks to fp32. Block weights are converted in each call, until
     the stack is closed."""
     model.requires_grad_(False)
     blocks = get_decoder_blocks(model)

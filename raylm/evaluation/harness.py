@@ -93,7 +93,7 @@ def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["Confi
     if folder and local_data.is_dir():
         dataset_options = {"dataset_path": str(local_data), "dataset_name": None}
     try:
-        # In this folder, `datasets` finds copies of hub datasets, such as allenai/ai2_arc.
+        # In this folder, `datasets` finds copies of Hub datasets, such as allenai/ai2_arc.
         with contextlib.chdir(Path(folder or ".").expanduser()):
             members = list(
                 manager.load({"group": "raylm", "task": [{"task": task, **dataset_options}]})["tasks"].values()

@@ -147,7 +147,7 @@ def choose_precision(setting: str, folder: str, device: "torch.device") -> str:
     if setting == "auto":  # the files have this type, so their weights need no more memory
         return "fp16" if device.type == "cuda" and not probe.loses_change_in("fp16") else "fp32"
     percent = format_percent(probe.dtype_ratios[precision])
-    logger.warning("%s: bf16 keeps only %s of the training's change. Set precision=auto.", folder, percent)
+    logger.warning("%s: bf16 keeps only %s of the fine-tuning update. Set precision=auto.", folder, percent)
     return precision
 
 

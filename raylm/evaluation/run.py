@@ -274,7 +274,7 @@ def _open_server_scorer(config: EvaluateConfig, model: ServedModel, jobs: Sequen
 
 
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) -> None:
-    """Raises ModelError if a folder or hub model is not a language model that can be loaded. Reads no weights."""
+    """Raises ModelError if a folder or Hub model is not a language model that can be loaded. Reads no weights."""
     folder = resolve_model_folder(model)
     if is_adapter(folder):
         remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's URL."

@@ -50,9 +50,9 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
         unused |= dict.fromkeys(_PROMPT_SETTINGS, "generative tasks on a server")
     for name, target in unused.items():
         if name in changed and all(is_server):
-            raise ConfigError(name, f"does not apply to {target}, which has its own settings.", "Remove it.")
+            raise ConfigError(name, f"does not apply to {target}.", "Remove it.")
         if name in changed:
-            logger.warning("%s does not apply to %s, which has its own settings.", name, target)
+            logger.warning("%s does not apply to %s, so it only affects the local model.", name, target)
 
 
 def add_model_name(model: str, api_key_env: str) -> str:

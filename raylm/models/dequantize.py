@@ -189,7 +189,7 @@ def _write_weights(plans: list[dict[str, _OutputTensor]], folder: Path, total_by
             written_bytes += num_bytes
             tenths = 10 * written_bytes // total_bytes
             if tenths > logged_tenths:
-                logger.info("converting %s: %d %%", name, 10 * tenths)
+                logger.info("converting %s: %d%%", name, 10 * tenths)
                 logged_tenths = tenths
     index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
     (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))

@@ -1,6 +1,6 @@
 """Downloads models and adapters from object storage into this node's cache.
 
-A URI is passed around like a Hub id, and becomes a local folder only where files are read. So each node downloads for
+A URI is passed around like a Hub ID, and becomes a local folder only where files are read. So each node downloads for
 itself, and a driver that only runs checks never gets the weights. Each version of the objects has its own folder, in
 which a file is either complete or absent. Old versions are kept, because a running engine may still read them.
 """
@@ -37,7 +37,7 @@ _NUM_THREADS = 8
 
 
 def fetch_model(model: str, *, weights: bool) -> str:
-    """Returns a local folder for a model or adapter URI. Returns folders and Hub ids unchanged.
+    """Returns a local folder for a model or adapter URI. Returns folders and Hub IDs unchanged.
 
     weights: whether to download the safetensors files too. Raises ModelError and StorageError.
     """
@@ -71,7 +71,7 @@ def open_model_uri(uri: str) -> RemotePath:
     """Returns the folder at a URI. Raises ModelError if models can't be loaded from such a URI."""
     where = format_path(uri)
     if get_scheme(uri) not in ARROW_SCHEMES:
-        remedy = f"Use a folder, a Hub id such as ORG/NAME, or a URI with one of {', '.join(ARROW_SCHEMES)}."
+        remedy = f"Use a folder, a Hub ID such as ORG/NAME, or a URI with one of {', '.join(ARROW_SCHEMES)}."
         raise ModelError(where, f"models can't be loaded from {get_scheme(uri)}:// URIs.", remedy)
     if hide_secrets(uri) != uri:
         problem = "has a password or an unknown option, which would end up in logs and exports."

@@ -69,7 +69,7 @@ _MODEL_FILES = ("*.safetensors", "*.safetensors.index.json", *SMALL_FILES)
 
 @dataclass(frozen=True, slots=True)
 class ModelLocation:
-    """The resolved `model.path`: a Hub id, a URI, or the absolute path of a folder or a GGUF file."""
+    """The resolved `model.path`: a Hub ID, a URI, or the absolute path of a folder or a GGUF file."""
 
     kind: Literal["hub", "uri", "folder", "gguf"]
     path: str
@@ -92,18 +92,18 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
         return ModelLocation("folder", str(local.resolve()))
     if local.is_file():
         if local.suffix != ".gguf":
-            raise ModelError(path, "is a file, but not a .gguf file.", "Use a Hub id, a model folder or a GGUF file.")
+            raise ModelError(path, "is a file, but not a .gguf file.", "Use a Hub ID, a model folder or a GGUF file.")
         _refuse_pointers([local])
         return ModelLocation("gguf", str(local.resolve()))
     if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
-        raise ModelError(path, "there is no such file or folder.", "Use a Hub id, a model folder or a GGUF file.")
+        raise ModelError(path, "there is no such file or folder.", "Use a Hub ID, a model folder or a GGUF file.")
     if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
         raise ModelError(path, "there is no such file or folder.", "Use a run's exported model folder.")
     return ModelLocation("hub", path)
 
 
 def resolve_model_folder(path: str, revision: str | None = None, *, needs_weights: bool = True) -> str:
-    """Returns a Hub id or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
+    """Returns a Hub ID or a URI (see download.py) unchanged, and otherwise a local folder. Converts GGUF files.
 
     needs_weights: see `locate_model`.
     """
@@ -117,7 +117,7 @@ def resolve_model_folder(path: str, revision: str | None = None, *, needs_weight
 
 
 def resolve_local_model(path: str) -> str:
-    """Returns a folder or Hub id that Transformers and vLLM can load on this node. Downloads the weights at a URI."""
+    """Returns a folder or Hub ID that Transformers and vLLM can load on this node. Downloads the weights at a URI."""
     return resolve_model_folder(fetch_model(path, weights=True))
 
 
@@ -128,7 +128,7 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
     """
     cache = get_user_cache()
     target = cache / name
-    for work in cache.glob(".*.[0-9]*"):  # of any model, because that of a killed conversion may never be used again
+    for work in cache.glob(".*.[0-9]*"):  # for all models: a killed conversion may never be retried
         if not is_locked(cache / "locks" / work.stem.removeprefix(".")):
             shutil.rmtree(work, ignore_errors=True)
     if not target.is_dir():
@@ -141,7 +141,7 @@ def convert_once(name: str, convert: Callable[[Path], None]) -> Path:
 def fetch_model_files(names: Sequence[str], model: str, revision: str | None = None) -> str:
     """Returns the folder with small files of a model, such as its configuration. Downloads them if necessary.
 
-    model: folder, URI or Hub id. Returns the Hub id if its download fails; the library that loads it reports why.
+    model: folder, URI or Hub ID. Returns the Hub ID if its download fails; the library that loads it reports why.
     """
     from transformers.utils import cached_file
 
@@ -165,7 +165,7 @@ def find_exported_model(path: str) -> str:
 
 
 def derive_model_name(path: str) -> str:
-    """Returns the last part of a path or Hub id without .gguf. The exported model of a run or sweep has the name of its
+    """Returns the last part of a path or Hub ID without .gguf. The exported model of a run or sweep has the name of its
     directory: `runs/sft/export` becomes sft."""
     if get_scheme(path):
         path = format_path(path)
@@ -414,7 +414,7 @@ def _add_legacy_keys(folder: Path, hf_config: "PreTrainedConfig | None") -> None
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
     if hf_config is not None and hf_config.name_or_path:
-        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid Hub id
+        with contextlib.suppress(ValueError):  # a folder that was deleted is no valid Hub ID
             base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
     add_config_keys(config, base, hf_config)
     add_tokenizer_keys(tokenizer_config)

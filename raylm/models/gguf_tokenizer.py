@@ -31,7 +31,7 @@ _SPECIAL_TOKENS = {
 
 
 class NeedsConverterError(ModelError):
-    """A model that raylm can't write as GGUF, but llama.cpp's converter may. `where` is its folder or Hub id."""
+    """A model that raylm can't write as GGUF, but llama.cpp's converter may. `where` is its folder or Hub ID."""
 
 
 class PreTokenizer(NamedTuple):

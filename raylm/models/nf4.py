@@ -152,7 +152,7 @@ def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
 
 
 def _autocast_input(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-    """Makes the output have the data type of autocast, as that of nn.Linear. bitsandbytes converts it to the type of
+    """Gives the output autocast's data type, as nn.Linear does. bitsandbytes converts it to the type of
     the input, so the activations of the MLP would be fp32."""
     if not torch.is_autocast_enabled(inputs[0].device.type):
         return inputs

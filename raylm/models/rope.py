@@ -98,7 +98,7 @@ def get_max_positions(hf_config: "PreTrainedConfig | Mapping[str, Any]") -> int 
 def check_lengths(model: str, max_model_len: int | None, engine: Mapping[str, Any], *, max_tokens: int = 0) -> None:
     """Raises ConfigError if requests are too long for a model, or if `max_tokens` leaves no space for a prompt.
 
-    model: folder or Hub id.
+    model: folder or Hub ID.
     max_model_len: limit of prompt and completion together, by default the model's.
     engine: vLLM's arguments as set by the user.
     """

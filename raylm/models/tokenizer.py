@@ -25,7 +25,7 @@ def load_tokenizer(
         tokenizer = AutoTokenizer.from_pretrained(local, revision=revision, trust_remote_code=trust_remote_code)
     except (OSError, ValueError) as error:
         problem = f"cannot load the tokenizer: {first_line(error)}"
-        raise ModelError(folder, problem, "Check the path or Hub id.") from None
+        raise ModelError(folder, problem, "Check the path or Hub ID.") from None
     except ImportError as error:
         raise ModelError(folder, f"cannot load the tokenizer: {first_line(error)}", TORCHVISION) from None
     if not getattr(tokenizer, "is_fast", False):

@@ -105,7 +105,7 @@ def build_audio_pattern(model: "PreTrainedModel") -> str | None:
 
 
 def copy_processor(folder: str, revision: str | None, target: Path) -> None:
-    """Copies the settings of the image processor from a model to an export. folder: Hub id or folder. Training does not
+    """Copies the settings of the image processor from a model to an export. folder: Hub ID or folder. Training does not
     change them."""
     from transformers.utils import cached_file
 

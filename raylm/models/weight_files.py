@@ -114,7 +114,7 @@ def check_conversion(config: ModelConfig) -> None:
 
 
 def resolve_weights_folder(config: ModelConfig) -> str:
-    """Returns the folder or Hub id to load weights from when training or modifying a model.
+    """Returns the folder or Hub ID to load weights from when training or modifying a model.
 
     It's the result of `resolve_local_model`, unless the model `is_converted`. Then it's downloaded and converted once
     (dequantize.py), so checks must not call this. Raises ModelError.
@@ -135,7 +135,7 @@ def resolve_weights_folder(config: ModelConfig) -> str:
 
 
 def resolve_engine_folder(path: str, revision: str | None = None) -> str:
-    """Returns the folder or Hub id from which vLLM loads a model for inference. Raises ModelError.
+    """Returns the folder or Hub ID from which vLLM loads a model for inference. Raises ModelError.
 
     vLLM reads FP8 and MXFP4 files itself, but needs the bf16 form of a bitsandbytes model.
     """
@@ -205,7 +205,7 @@ def download_model(name: str, revision: str | None = None) -> Path:
             files = find_original_files(ModelConfig(path=name, revision=revision), download=False)
             if files and files[0].with_name("tokenizer_config.json").is_file():
                 return files[0].parent
-        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or Hub id.") from None
+        raise ModelError(name, f"cannot be downloaded: {first_line(error)}", "Check the path or Hub ID.") from None
 
 
 def read_headers(files: Iterable[Path]) -> dict[str, StoredTensor]:
@@ -324,7 +324,7 @@ def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTen
 
 
 def _map_weights_to_sources(model: "PreTrainedModel", keys: Iterable[str]) -> dict[str, list[_Source]]:
-    """Returns the sources of each weight, in the order in which Transformers joins them. Those of a tensor that is
+    """Returns each weight's sources, in the order Transformers joins them. The sources of a tensor that is
     split are listed under its first part."""
     from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 

@@ -77,7 +77,7 @@ def build_optimizer(
         groups.setdefault(tuple(settings.items()), []).append(parameter)
     if unused:
         raise ConfigError("optimizer.learning_rates", f"{sorted(unused)[0]!r} matches no trainable parameter.")
-    # The group with the default learning rate comes first, because that of the first group is logged.
+    # The group with the default learning rate comes first, because the first group's rate is logged.
     ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.learning_rate)
     optimizer_class = _import_optimizer_class(config.name)
     if spec.counters:

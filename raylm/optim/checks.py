@@ -19,7 +19,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
     is_lisa = config.training.method == "lisa"
 
     def refuse(setting: str, remedy: str = "Set optimizer.name=adamw.") -> NoReturn:
-        raise ConfigError("optimizer.name", f"{name} can't be used with {setting}.", remedy)
+        raise ConfigError("optimizer.name", f"{name} can't be combined with {setting}.", remedy)
 
     if not supports_strategy(name, config.strategy):
         usable = ", ".join(other for other in OPTIMIZERS if supports_strategy(other, config.strategy))

@@ -18,7 +18,7 @@ class RequestError extends Error {
 }
 
 // Sends a request to the page's server, and returns the response. Throws RequestError with the server's message.
-// path: relative, because the page can have a route prefix. options: those of fetch, and `json` for a JSON body.
+// path: relative, because the page can have a route prefix. options: fetch's options, plus `json` for a JSON body.
 async function call(path, {json, ...options} = {}) {
   const headers = {}
   if (credentials.token) headers.authorization = `Bearer ${credentials.token}`

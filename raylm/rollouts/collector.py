@@ -345,7 +345,7 @@ class RolloutCollector:
     def _resample_zero_std_groups(
         self, groups: list[_ScoredGroup], window: TokenTable, number: int, weights: PolicyWeights
     ) -> None:
-        """Dynamic sampling: replaces groups with equal rewards by those of other prompts of a window. Source: DAPO,
+        """Dynamic sampling: replaces equal-reward groups with groups for a window's other prompts. Source: DAPO,
         arXiv:2503.14476, section 3.2."""
         generator = np.random.default_rng([self._config.run.seed, number])
         scores = [group.scores for group in groups]  # also of the groups that are replaced

@@ -213,7 +213,7 @@ def _to_turns(completions: Completions) -> list[list[dict[str, Any]]]:
 
 
 def _remove_reasoning(turns: Sequence[Mapping[str, Any]], markers: Sequence[ReasoningMarkers]) -> list[dict[str, Any]]:
-    """Returns the messages without the thinking in those of the model."""
+    """Returns the messages without the model's thinking."""
     messages = [dict(turn) for turn in turns]
     for message in messages:
         if message.get("role") == "assistant" and isinstance(message.get("content"), str):

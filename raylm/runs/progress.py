@@ -187,9 +187,9 @@ class RunProgress:
 
 
 def _log_evaluation(line: dict[str, Any]) -> None:
-    keys = {"evaluation loss": "loss", "perplexity": "perplexity", "accuracy": "accuracy"}
+    keys = {"validation loss": "loss", "perplexity": "perplexity", "accuracy": "accuracy"}
     if "eval/reward" in line:  # the loss is the negative reward
-        keys = {"evaluation reward": "reward"}
+        keys = {"validation reward": "reward"}
     values = {name: line.get(f"eval/{key}") for name, key in keys.items()}
     logger.info("step %d: %s", line["step"], ", ".join(_format_values(values)))
 

@@ -222,7 +222,7 @@ def explain(
     count: int = 10,
     trust_remote_code: bool = False,
 ) -> list[ExplainedRow]:
-    """Shows the rows a run trained on, with their losses (docs/troubleshooting.md).
+    """Shows the rows a run trained on, with their losses (docs/metrics.md#investigating-a-loss-spike).
 
     By default, shows the rows that raised the loss most.
 

@@ -51,7 +51,7 @@ def merge_adapter(
 def quantize(
     model: str | Path, output: str | Path, type: str = "int4", data: str | Path | None = None
 ) -> QuantizeResult:
-    """Quantizes a model for vLLM (docs/serving.md).
+    """Quantizes a model for vLLM (docs/exports.md#quantization).
 
     The loss is measured on the run's validation set, or on `data` if there isn't one.
 

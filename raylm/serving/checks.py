@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 def check_servable_model(args: ModelArgs, folder: str) -> None:
     """Raises ModelError for an adapter, and ConfigError for a `max_model_len` above the model's limit.
 
-    folder: the model's folder or Hub id.
+    folder: the model's folder or Hub ID.
     """
     if is_adapter(folder):
         raise ModelError(args.model, "contains a LoRA adapter, not a full model.", "Serve the base model or an export.")
@@ -52,7 +52,7 @@ def warn_about_model(args: ModelArgs, folder: str) -> None:
     """Warns if the server will reject chat requests, use a different chat template from the one used in training, or
     run the model's own Python code.
 
-    folder: the model's folder or Hub id.
+    folder: the model's folder or Hub ID.
     """
     if lacks_chat_template(folder, args.engine):
         logger.warning(

@@ -69,7 +69,7 @@ def build_vllm_argv(
     settings |= make_speculation_options(
         args.speculation, folder, use_gpu=not on_cpu, max_model_len=args.max_model_len, engine=args.engine
     )
-    settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes that of speculation
+    settings |= make_lora_options(args, on_cpu=on_cpu)  # its worker extension includes speculation's
     settings |= make_tool_options(args.tool_call_parser, args.engine, tokenizer or folder) | args.engine
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _format_argument(key, value)]

@@ -61,7 +61,7 @@ def hides_routes(inner_prefix: str, server_prefix: str) -> bool:
 
 
 def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
-    """Warns if the user has set another host or port than those of the running Serve."""
+    """Warns if Serve is already running on a different host or port than the user set."""
     for key, value in (("host", proxy.host), ("port", proxy.port)):
         if key in config.model_fields_set and getattr(config, key) != value:
             logger.warning("%s is ignored: Serve is already running with %s=%s for all applications", key, key, value)
@@ -70,7 +70,7 @@ def _warn_about_unused_address(config: ServeConfig, proxy: HttpProxy) -> None:
 def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], raylm_names: Collection[str]) -> None:
     """Raises ServingError if an application at `prefix` would take requests from another one, or lose requests to it.
 
-    route_prefixes: those of the other applications, by name. An application may have none.
+    route_prefixes: the other applications' prefixes, by name. An application may have none.
     raylm_names: those among them that serve models with raylm.
     """
     for name, other_prefix in route_prefixes.items():

@@ -141,7 +141,7 @@ def _is_fp32(positions: Sequence[Mapping[str, Any]]) -> bool:
 def _compare_encodings(
     client: openai.OpenAI, name: str, encodings: Sequence[Encoding], max_model_len: int, weights: Comparison
 ) -> Comparison:
-    """Adds the comparison of tokenizer and chat template to that of the weights."""
+    """Adds the tokenizer and chat template comparison to the weight comparison."""
     result = weights
     for encoding in encodings:
         if isinstance(encoding.prompt, str):

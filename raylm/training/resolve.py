@@ -134,7 +134,7 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
 
 
 def _make_absolute(path: str | None) -> str | None:
-    """Makes the path of an existing file or folder absolute, also in `file.py:Name`."""
+    """Makes the path of an existing file or folder absolute, including in `file.py:Name`."""
     if not path:
         return path
     file, separator, name = path.partition(".py:")
@@ -162,7 +162,7 @@ def _make_source_absolute(source: SourceConfig) -> SourceConfig:
 
 
 def _make_location_absolute(location: str | None) -> str | None:
-    """Makes a path absolute, also one that does not exist. Does not change a URI."""
+    """Makes a path absolute, even if it doesn't exist. Does not change a URI."""
     if not location or get_scheme(location):
         return location
     return str(Path(location).expanduser().resolve())

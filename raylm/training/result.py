@@ -82,9 +82,9 @@ class TrainResult(ReadableResult):
             change = changes.get(self.stopped, " and different training.callbacks")
             advice = f"Continue with training.resume=auto{change}."
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
-        labels = {"training loss": "train/loss", "evaluation loss": "eval/loss"}
+        labels = {"training loss": "train/loss", "validation loss": "eval/loss"}
         if "train/reward" in self.metrics:  # the loss of a policy gradient says nothing
-            labels = {"reward": "train/reward", "evaluation": "eval/reward"}
+            labels = {"reward": "train/reward", "validation": "eval/reward"}
         rows += [(label, f"{self.metrics[key]:.4g}") for label, key in labels.items() if key in self.metrics]
         if rejected := self.data["rejected"]:
             reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())

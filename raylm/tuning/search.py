@@ -128,7 +128,7 @@ def _choose(trial: optuna.Trial, key: str, dimension: DimensionConfig) -> JsonVa
     if dimension.choice is not None:
         return dimension.choice[trial.suggest_categorical(name, range(len(dimension.choice)))]
     low, high = dimension.bounds
-    if unit := dimension.multiple_of:  # Optuna's own `step` excludes `log`
+    if unit := dimension.multiple_of:  # Optuna's own `step` can't be combined with `log`
         factor = trial.suggest_int(name, round(low / unit), round(high / unit), log=dimension.is_logarithmic)
         return dimension.quantize(factor * unit)
     if dimension.is_integer:

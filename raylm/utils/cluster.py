@@ -44,7 +44,7 @@ LOCAL_ENVIRONMENT = {
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
-    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # also those of Transformers
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # applies to Transformers too
 }
 """Environment variables for training processes. They must be set before PyTorch is imported."""
 _FALSE_ALARMS = (

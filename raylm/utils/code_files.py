@@ -65,7 +65,7 @@ def _find_imported_files(file: Path, folders: list[Path]) -> Iterator[Path]:
 
 
 def _find_module_files(folder: Path, module: str) -> list[Path]:
-    """Returns the files in a folder that run when a module is imported: those of its packages, and its own.
+    """Returns the files in a folder that run when a module is imported: its packages' files and its own.
     The last parts of `module` may be names in a module."""
     files = []
     for part in module.split("."):

@@ -44,7 +44,7 @@ def check_gpu(where: str, alternative: str = "") -> None:
 def resolve_precision(name: str, device: torch.device, *, loss_scaling: bool = True) -> str:
     """Resolves `training.precision=auto`: bf16 if the device supports it natively, else fp16 on GPUs, else fp32.
 
-    loss_scaling: False if the strategy does not support it, which excludes fp16. Raises ConfigError for fp16 on a CPU.
+    loss_scaling: False if the strategy does not support it, which rules out fp16. Raises ConfigError for fp16 on a CPU.
     """
     if name == "fp16":
         check_fp16(on_gpu=device.type == "cuda")

@@ -171,6 +171,6 @@ def _list_instance_parts(value: Any) -> list[object]:
         reduced = reducer(value) if reducer else value.__reduce_ex__(4)
     except Exception:  # the user's __reduce__ may raise anything; name_object has refused what cannot be pickled
         return [type(value)]
-    if isinstance(reduced, str):  # a global name, such as that of a function with `functools.cache`
+    if isinstance(reduced, str):  # a global name, as for a function with `functools.cache`
         return [reduced, getattr(value, "__wrapped__", None)]
     return [list(part) if isinstance(part, Iterator) else part for part in reduced]

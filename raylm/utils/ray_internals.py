@@ -40,7 +40,7 @@ _REPLICA_OPTIONS = (
 )
 
 # While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
-# request /health, also below a route prefix, need a response instead: with this header, Ray responds with 408 after two
+# request /health, even below a route prefix, need a response instead: with this header, Ray responds with 408 after two
 # seconds, and HAProxy changes that to 503.
 _HEALTH_RULES = """
     http-request set-var(txn.is_health) bool(true) if { path_end /health }

@@ -13,7 +13,7 @@ from raylm.weights.gguf_writer import check_gguf_architecture, check_gguf_target
 from raylm.weights.source import resolve_dequantized_folder
 
 _FLOAT_TYPES = {"bf16": "bf16", "f16": "fp16", "f32": "fp32"}
-"""llama.cpp's names of data types, in the order in which `auto` tries them -> those of `export.dtype`."""
+"""Maps llama.cpp's data type names to `export.dtype` values, in the order `auto` tries them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ def _choose_float_type(folder: Path) -> str:
 def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:
     """Returns the commands that write `file` with llama.cpp's converter, which runs in raylm's own environment.
 
-    model: a folder, or the Hub id of a model that hasn't been downloaded.
+    model: a folder, or the Hub ID of a model that hasn't been downloaded.
     """
     source = [model] if Path(model).is_dir() else ["--remote", model]
     convert = [sys.executable, "llama.cpp/convert_hf_to_gguf.py", *source]

@@ -112,7 +112,7 @@ def _measure_adapter(
 ) -> Probe:
     """Returns the log-probabilities of base and adapter before they are merged. peaks: see `record_peaks`.
 
-    The probe names the adapter's run only if they are those of its trainer.
+    The probe names the adapter's run only if they match its trainer's.
     """
     saved = read_probe(folder)
     if saved and saved.explain_unusable():

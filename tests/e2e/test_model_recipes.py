@@ -37,7 +37,7 @@ PUBLISHED_4_BIT = {
     "openai/gpt-oss-20b": ("openai/gpt-oss-20b", r"experts\.\w+_proj$", 0.5 + 1 / 32),
     "Qwen/Qwen3-30B-A3B-GPTQ-Int4": ("Qwen/Qwen3-30B-A3B", r"_proj(\.weight)?$", 0.5 + 2.5 / 128),
 }
-"""Hub id -> the model that it stores, a pattern for its 4-bit weights, and their bytes including the scales."""
+"""Hub ID -> the model that it stores, a pattern for its 4-bit weights, and their bytes including the scales."""
 
 
 def _read_comment(name: str) -> tuple[str, ...]:

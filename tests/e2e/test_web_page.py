@@ -77,7 +77,7 @@ def test_from_a_csv_file_to_a_chat_with_the_tuned_model(served_model_dir: Path, 
         expect(page.get_by_text("This page is not up to date")).to_be_visible(timeout=WAIT_MS)
         with run_command(*ui_command) as ui:  # the run has continued without a server
             expect(page.locator("#headline .badge")).to_have_text(re.compile("done|failed"), timeout=WAIT_MS)
-            expect(page.locator("#headline")).to_contain_text("evaluation loss")
+            expect(page.locator("#headline")).to_contain_text("validation loss")
             page.get_by_text("Sample completions").wait_for()
             click_point(page, 2)
             expect(page.get_by_role("dialog")).to_contain_text(re.compile(r"tickets\.csv:\d+"), timeout=WAIT_MS)

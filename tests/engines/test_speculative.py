@@ -178,12 +178,12 @@ def test_on_a_cpu_the_worker_extension_is_set_unless_the_user_sets_another(
 @pytest.mark.parametrize(
     ("section", "engine", "use_gpu", "said"),
     [
-        (NGRAM, GIVEN, True, "engine.speculative_config: cannot be combined with speculation"),
+        (NGRAM, GIVEN, True, "engine.speculative_config: can't be combined with speculation"),
         (
             NGRAM,
             {"worker_extension_cls": "a.B"},
             True,
-            "engine.worker_extension_cls: cannot be combined with speculation",
+            "engine.worker_extension_cls: can't be combined with speculation",
         ),
         (None, {**GIVEN, "worker_extension_cls": "a.B"}, False, "needs on a CPU"),
     ],

@@ -216,7 +216,7 @@ def test_a_model_is_converted_again_only_if_its_files_change(tmp_path: Path, cap
     caplog.set_level(logging.INFO, "raylm")
     model = write_files(tmp_path / "model", {"a.weight": CODES, "a.scale": SCALES})
     first = convert(model)
-    assert caplog.messages[-1] == f"converting {model}: 100 %"
+    assert caplog.messages[-1] == f"converting {model}: 100%"
     caplog.clear()
     assert convert(shutil.copytree(model, tmp_path / "moved/model")) == first
     assert not caplog.messages
@@ -303,7 +303,7 @@ from raylm.models.weight_files import resolve_weights_folder
 
 class Pause(logging.Handler):
     def emit(self, record):
-        if record.getMessage().endswith("50 %"):
+        if record.getMessage().endswith("50%"):
             print("paused", flush=True)
             signal.pause()
 

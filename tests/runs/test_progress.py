@@ -77,7 +77,7 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
         with (tmp_path / "metrics.jsonl").open("a") as file:
             file.write('{"step": 5, "tra')
     assert caplog.messages == [
-        "step 2: evaluation loss 1.5, perplexity 4.482",
+        "step 2: validation loss 1.5, perplexity 4.482",
         "saving  step 4/4  loss 1.873  0:00 elapsed",
     ]
 
@@ -91,7 +91,7 @@ def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCa
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, "eval/loss": -0.5, "eval/reward": 0.5})
     assert caplog.messages[:2] == [
         "rank 0: out of memory",
-        "step 2: evaluation reward 0.5",
+        "step 2: validation reward 0.5",
     ]
 
 

@@ -125,8 +125,8 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
     [
         ([], "needs a model"),
         (["port=1"], "needs a model"),
-        (["--status", "model"], "cannot be combined with this option"),
-        (["--delete", "port=1"], "cannot be combined with this option"),
+        (["--status", "model"], "can't be combined with this option"),
+        (["--delete", "port=1"], "can't be combined with this option"),
     ],
 )
 def test_what_the_command_refuses(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -142,7 +142,7 @@ def test_speculation_becomes_vllms_own_setting_once() -> None:
     }
     check_speculation_conflicts(args.speculation, args.engine)
     for key, value in (("speculative_config", {"method": "ngram"}), ("worker_extension_cls", "a.B")):
-        with pytest.raises(ConfigError, match=rf"engine.{key}: cannot be combined with speculation"):
+        with pytest.raises(ConfigError, match=rf"engine.{key}: can't be combined with speculation"):
             check_speculation_conflicts(args.speculation, {key: value})
 
 

@@ -59,6 +59,6 @@ def run_search(
 
 
 def read_losses(run_dir: Path) -> list[tuple[int, str, float]]:
-    """Returns every training and evaluation loss of a run."""
+    """Returns every training and validation loss of a run."""
     names = ("train/loss", "eval/loss")
     return [(line["step"], name, line[name]) for line in read_metrics(run_dir) for name in names if name in line]

@@ -124,7 +124,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"space.optimizer.name": {"choice": ["adamw", "schedulefree_sgd"]}},
             ConfigError,
-            "trial with .*optimizer.name=schedulefree_sgd: .*can't be used with schedule.name=cosine",
+            "trial with .*optimizer.name=schedulefree_sgd: .*can't be combined with schedule.name=cosine",
         ),
         ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 exceeds the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),

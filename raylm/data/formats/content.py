@@ -63,12 +63,12 @@ _LONG_METADATA = (
     "id ids url urls uri link name names author authors license licence copyright citation attribution category "
     "categories tag tags keywords tokens score scores rating ratings meta metadata"
 )
-"""Those of `_METADATA` that stay metadata if they have a long text."""
+"""The `_METADATA` names that stay metadata even when their text is long."""
 _METADATA_PREFIXES = ("meta", "metadata", "num", "is", "has", "score", "rating", "judge", "annotator", "license")
 _SHORT_METADATA = "source sources title topic topics subject section note notes comment comments remark remarks"
 """Last words in the names of columns that are metadata unless they have a long text."""
 _SENTENCE_WORDS = ("source", "note", "comment")
-"""Those of `_SHORT_METADATA` in which a sentence is content, such as a text to translate or to classify."""
+"""The `_SHORT_METADATA` names for which a sentence is content, such as a text to translate or to classify."""
 HEADING_WORDS = ("title", "subject")
 """The `_SHORT_METADATA` names that count as content when they hold a question."""
 _SIDE_METADATA = "model generator source reward rank logp logps logprob logprobs length len id"

@@ -142,7 +142,7 @@ class _ImageLocator:
 
 
 def _as_images(value: object) -> object:
-    """Returns the value of an image column with images in place of arrays of pixels, such as those of
+    """Returns an image column's value with images in place of pixel arrays, such as the arrays from
     `ray.data.read_images`: (height, width) or (height, width, channels), uint8."""
     from PIL import Image
 

@@ -198,7 +198,7 @@ class Encoder:
     def _unprocessed(self) -> "Tokenizer":
         """A copy of the tokenizer without its post-processor.
 
-        Post-processors change no ids here, but those of GPT-NeoX and RoBERTa remove spaces from offsets. A token that
+        Post-processors change no ids here, but GPT-NeoX's and RoBERTa's remove spaces from offsets. A token that
         contains only spaces would then cover no text and carry no loss.
         """
         copy = deepcopy(self._backend)

@@ -263,7 +263,7 @@ class WindowReader:
 
 
 def _reject_kinds(block: pa.Table, problems: Mapping[str, str]) -> pa.Table:
-    """Returns tokenized rows in which those of some kinds are malformed. problems: kind -> its problem."""
+    """Returns the tokenized rows, with some kinds marked as malformed. problems: kind -> its problem."""
     for kind, problem in problems.items():
         is_wrong = pc.fill_null(pc.and_(pc.equal(block["kind"], kind), pc.equal(block["reason"], "")), False)
         for name, text in (("reason", "malformed"), ("problem", problem)):

@@ -82,7 +82,7 @@ def _multiply_a(linear: nn.Linear, rows: Tensor, ends: Tensor) -> Tensor:
 
 
 def _multiply_b(linear: nn.Linear, rows: Tensor, ends: Tensor) -> Tensor:
-    """PEFT stores B as (out_features, rank x experts), so the order of rank and experts is not that of A."""
+    """PEFT stores B as (out_features, rank x experts), so it orders rank and experts differently from A."""
     matrices = linear.weight.unflatten(1, (-1, len(ends))).permute(2, 1, 0)
     return multiply_grouped(rows, matrices.contiguous(), ends)
 

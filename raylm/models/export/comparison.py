@@ -55,7 +55,7 @@ class FractionEstimate:
 @dataclass(frozen=True, slots=True)
 class _Limits:
     """Thresholds up to which log-probabilities are the same (`same_`), and above which they are from other weights
-    (`other_`). Distances are in nats, and fractions are those of the fine-tuning update."""
+    (`other_`). Distances are in nats, and fractions are relative to the fine-tuning update."""
 
     same_distance: float
     other_distance: float

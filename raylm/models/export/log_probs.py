@@ -56,7 +56,7 @@ def replace_weights(
     def hooks() -> Iterator[None]:
         with ExitStack() as stack:
             stack.callback(restore, list(names))
-            # A block gets all of its weights, because some modules use those of their parts without calling them.
+            # A block gets all of its weights, because some modules use their submodules' weights without calling them.
             for module in (*blocks, *(module for module in model.modules() if module not in block_modules)):
                 weights = list(module.parameters(recurse=module in block_modules))
                 stack.enter_context(module.register_forward_pre_hook(partial(replace, weights)))

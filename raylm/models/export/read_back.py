@@ -320,7 +320,7 @@ def _add_adapter_rounding(probe: Probe, peft_model: "PeftModel", advance: Callab
 
 
 def _estimate_kept_fraction(probe: Probe) -> float | None:
-    """Returns the kept fraction in `probe.written`, at most that of the source. None if noise hides it."""
+    """Returns the kept fraction in `probe.written`, capped at the source's fraction. None if noise hides it."""
     fraction = measure_change_fraction(probe, probe.written, probe.base)
     if fraction is None or not fraction.error <= _MAX_FRACTION_ERROR:
         return None

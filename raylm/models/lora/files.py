@@ -126,7 +126,7 @@ def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str,
 
 
 def check_adapter_folder(folder: str, model: str) -> int:
-    """Checks that vLLM can serve an adapter with `model`, a folder or Hub id. Returns its rank. Raises
+    """Checks that vLLM can serve an adapter with `model`, a folder or Hub ID. Returns its rank. Raises
     ModelError."""
     check_not_merged(folder, model)
     config, shapes = read_adapter(locate_adapter(folder), folder)
@@ -269,14 +269,14 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
 
 
 def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
-    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub id). engine: vLLM's arguments."""
+    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID). engine: vLLM's arguments."""
     for name in read_config_json(model).get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
 
 
 def check_cpu_lora_support(model: str) -> None:
-    """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub id). With experts, it would
+    """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub ID). With experts, it would
     call a GPU kernel, even for an attention-only adapter."""
     if has_experts(read_config_json(model)):
         raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", _MERGE)
@@ -285,7 +285,7 @@ def check_cpu_lora_support(model: str) -> None:
 def read_linear_shapes(model: str) -> dict[str, Shape] | None:
     """Returns (out_features, in_features) of the linear modules of a text decoder by name, without the output layer.
 
-    model: folder or Hub id. Modules whose weights have another name in the model's files have both names: adapters
+    model: folder or Hub ID. Modules whose weights have another name in the model's files have both names: adapters
     from older versions of Transformers use the second one, and vLLM knows both. Experts are included if the files have
     a matrix for each. Returns None if Transformers cannot build the model from the configuration.
     """

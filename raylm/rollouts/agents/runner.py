@@ -181,7 +181,7 @@ def _start_python(function: str, config: RolloutConfig) -> "tuple[subprocess.Pop
             stdin=subprocess.PIPE,
             pass_fds=[child_socket.fileno()],
             env={"PYTHONHASHSEED": "0", **os.environ},  # the order of a set is the same in each run
-            start_new_session=True,  # it stops the agents cleanly when the socket closes, also after ctrl-c
+            start_new_session=True,  # it stops the agents cleanly when the socket closes, even after Ctrl-C
         )
     assert process.stdin is not None
     with suppress(BrokenPipeError), process.stdin:  # the caller notices that the process has ended

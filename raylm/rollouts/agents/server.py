@@ -149,7 +149,7 @@ class ConversationRecorder:
         self, generate: Generate, prompt: "TokensPrompt", params: "SamplingParams", *args: Any, **options: Any
     ) -> "AsyncIterator[RequestOutput]":
         """Wraps `generate` to use the recorded tokens and the run's sampling parameters."""
-        structured = params.structured_outputs  # a structural tag is that of strict tools, which need not be called
+        structured = params.structured_outputs  # a structural tag comes from strict tools, which need not be called
         if params.n > 1 or (structured and not structured.structural_tag) or prompt.get("multi_modal_data"):
             raise make_validation_error(
                 "Training allows one completion per request, with no images, structured outputs or forced calls."

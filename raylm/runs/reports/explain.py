@@ -166,7 +166,7 @@ def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> 
 
 
 def _is_same_file(recorded: str, path: str) -> bool:
-    """Returns whether a path is that of a recorded file. A Ray job records relative paths, and the copy of an
+    """Returns whether a path points to a recorded file. A Ray job records relative paths, and the copy of an
     object may have moved with its run."""
     return path in (recorded, os.path.realpath(recorded)) or bool(
         find_digest(os.path.dirname(path)) and Path(recorded).parts[-2:] == Path(path).parts[-2:]

@@ -140,7 +140,7 @@ def _tabulate_checkpoints(run: RunDir) -> list[dict[str, Any]]:
         {
             "step": meta.step,
             "MiB": sum(file["bytes"] for file in meta.files.values()) / 2**20,
-            "evaluation loss": meta.eval_loss,
+            "validation loss": meta.eval_loss,
             "": "best" if meta is best else "",
         }
         for meta in metas

@@ -72,7 +72,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
         return ResolvedAdapters({}, {})
     for key, remedy in _CONFLICTING_ENGINE_KEYS.items():
         if key in args.engine:
-            raise ConfigError(f"engine.{key}", "cannot be combined with adapter or adapters.", remedy)
+            raise ConfigError(f"engine.{key}", "can't be combined with adapter or adapters.", remedy)
     folder = resolve_model_folder(args.model)
     check_vllm_lora_support(folder, args.engine)
     check_not_merged(args.adapter or "", folder)

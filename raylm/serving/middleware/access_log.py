@@ -26,7 +26,7 @@ class _PrivateFile(RotatingFileHandler):
     It accepts lines, because creating a `LogRecord` for each would take as long as the rest of admission control.
     """
 
-    stream: Any  # binary, unlike that of the base class
+    stream: Any  # binary, unlike in the base class
 
     def write(self, line: bytes) -> None:
         """Writes a line, which ends with a line break."""

@@ -54,7 +54,7 @@ class SampleCompletions(Callback):
         try:
             with use_averaged_weights(run.strategy, run.config), autocast(run.precision, run.strategy.device):
                 completions = generate_greedy_completions(module.model, tokenizer, rows, reader.show)
-        except Exception as error:  # a few classes of models cannot generate; samples must not end a training
+        except Exception as error:  # a few model classes can't generate, and that must not end the run
             logger.warning("the report has no sample completions: %s: %s", type(error).__name__, first_line(error))
             return
         finally:

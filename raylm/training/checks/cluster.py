@@ -89,7 +89,7 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
     variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
 
-    def list_versions() -> set[str]:  # a nested function, because Ray sends its code, also to nodes without raylm
+    def list_versions() -> set[str]:  # a nested function, because Ray sends its code, even to nodes without raylm
         packages = ((package.name, package.version.partition("+")[0]) for package in metadata.distributions())
         return {f"{name} {version}" for name, version in packages if name in ("raylm", "torch", "ray")}
 
@@ -146,4 +146,4 @@ def list_worker_inputs(config: TrainConfig) -> list[str]:
     template = config.data.template if os.path.isfile(config.data.template) else None  # for the export
     names = [*models, config.training.resume, recorded_rollouts, *sources, *code, template]
     paths = [os.path.abspath(os.path.expanduser(name)) for name in names if name]
-    return [path for path in paths if os.path.exists(path)]  # others are URLs, hub ids or patterns
+    return [path for path in paths if os.path.exists(path)]  # others are URLs, Hub IDs or patterns

@@ -37,7 +37,7 @@ _MAX_DISTANCE = 0.1
 """Distance between two embeddings, as a fraction of the norm, up to which they count as copies (a cosine of 0.995). For
 `<|im_end|>`, it is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
 _MAX_NEIGHBORS = 512
-"""Number of embeddings that are compared with those of the end tokens."""
+"""Number of embeddings to compare with the end tokens' embeddings."""
 _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
 

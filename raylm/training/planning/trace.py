@@ -117,7 +117,7 @@ def trace_micro_batch(
 
 
 class _LiveMemoryMode(TorchDispatchMode):
-    """Total size of the storages that operators have allocated and that are still in use, except those of `known`
+    """Total size of the storages that operators have allocated and that are still in use, not counting `known`
     tensors."""
 
     def __init__(self, known: Collection[Tensor]) -> None:

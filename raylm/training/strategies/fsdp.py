@@ -124,7 +124,7 @@ class FsdpStrategy(Strategy):
             module.compute_output = head.compute
         for block in blocks:
             # Adapters are gathered in fp32, because PEFT uses them without autocast, for example for the norms of DoRA.
-            # Parking changes the data type of shards, but that of gathered weights cannot change.
+            # Parking changes the shards' data type, but gathered weights must keep theirs.
             gather_dtype = DTYPES[precision] if parking or _is_fully_trained(block) else None
             quantize_weights(block, device)
             store_scales_as_parameters(block)
@@ -244,7 +244,7 @@ class FsdpStrategy(Strategy):
             self._sharded_optimizer.load(state)
 
     def _read_shard(self, state: State, name: str, parameter: DTensor) -> Tensor:
-        """Reads this rank's rows of a tensor, or the full tensor if its shape is not that of the parameter."""
+        """Reads this rank's rows of a tensor, or the full tensor if its shape differs from the parameter's."""
         if get_shape(state, name) != tuple(parameter.shape) or parameter.placements[-1] != Shard(0):
             # distribute_tensor moves the tensor to the GPU. With offloading, the parameter is in host memory.
             replicated = [Replicate()] * self._mesh.ndim

@@ -111,7 +111,7 @@ class ChatServer:
     async def _request(
         self, method: str, route: str, timeout: httpx.Timeout, body: str | None = None
     ) -> AsyncIterator[httpx.Response]:
-        """Yields a response whose body is not read yet. Raises ServingError, also while the block reads it."""
+        """Yields a response whose body is not read yet. Raises ServingError, even while the block reads it."""
         url = httpx.URL(f"{self.url}/v1/{route}")
         client = httpx.AsyncClient(verify=_load_certificates(url.scheme, url.host), timeout=timeout, trust_env=False)
         try:

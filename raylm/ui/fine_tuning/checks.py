@@ -34,7 +34,7 @@ class CheckedRows:
 
 def check_rows(config: TrainConfig) -> CheckedRows:
     """Returns the training row counts. Raises the same RaylmError that `raylm train` would."""
-    # The page checks a job after each change, and these settings have no effect on the rows.
+    # The web UI checks a job after each change, and these settings have no effect on the rows.
     ignored: dict[str, bool | set[str]] = {
         "optimizer": True,
         "run": True,

@@ -146,7 +146,7 @@ class JobRequest(_ClosedModel):
 
     @property
     def options(self) -> SupervisedOptions:
-        """The hyperparameters in `method`, or those of the deprecated field."""
+        """The hyperparameters in `method`, or in the deprecated field."""
         return (self.method.hyperparameters if self.method else None) or self.hyperparameters or SupervisedOptions()
 
     @property

@@ -22,7 +22,7 @@ _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
 _MAX_COLUMNS = 100
 _ROLES = {key: key for key in get_args(ColumnKey)} | {"question": "prompt", "answer": "response"}
-"""Key of a format -> its role on the page."""
+"""Key of a format -> its role in the web UI."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,7 +98,7 @@ def plan_layout(model: "PreTrainedModel", folder: Path, kind: str) -> Quantizati
     layer_of_key = {keys[f"{name}.weight"]: name for name in layers}
     others = [name for name, module in model.named_modules() if isinstance(module, nn.Linear) and name not in layers]
     other_keys = [keys[f"{name}.weight"] for name in others if f"{name}.weight" in keys]
-    # Matrices that only vLLM loads, such as those of multi-token prediction.
+    # Matrices that only vLLM loads, for example for multi-token prediction.
     other_keys += [key for key in shapes.keys() - keys.values() if key.endswith(".weight") and len(shapes[key]) == 2]
     ignore = _build_ignore_patterns([*others, *other_keys], [*layers, *layer_of_key], str(folder))
     widths = {layer.in_features for layer in layers.values()}

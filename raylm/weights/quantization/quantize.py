@@ -290,7 +290,7 @@ def _write_files(source: Path, folder: Path, layout: QuantizationLayout, quantiz
 def _iterate_tensors(
     source: Path, layout: QuantizationLayout, quantize_layer: QuantizeLayer
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yields the tensors of a model's files, with the quantized ones in place of those of the layers."""
+    """Yields the tensors in a model's files, replacing the layers' tensors with their quantized versions."""
     from safetensors import safe_open
 
     for path in list_weight_files(source):
@@ -305,7 +305,7 @@ def _iterate_tensors(
 def _compare_weights(
     original: "PreTrainedModel", quantized: "PreTrainedModel", layout: QuantizationLayout, quantize_layer: QuantizeLayer
 ) -> None:
-    """Raises ModelError unless the model that was read back has the quantized weights, and else those of the original.
+    """Raises ModelError unless the reloaded model has the quantized weights, and the original weights elsewhere.
 
     This also finds a tensor that the loader has not found, because it leaves such a weight uninitialized or random.
     """

@@ -93,7 +93,7 @@ class VocabularyExtension:
             self.added.append(NewToken(token_id, token, parts))
 
     def _check_spaces(self, token: str) -> None:
-        """Raises ModelError if the tokenizer inserts a space after each added token, as those of Phi-3 and Mistral
+        """Raises ModelError if the tokenizer inserts a space after each added token, as Phi-3's and Mistral's
         do."""
         text = f"{token}a {token}b{token}"
         decoded = self.backend.decode(

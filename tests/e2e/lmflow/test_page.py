@@ -27,7 +27,7 @@ REWARDS = "rollout.rewards=rewards.py:f"
 NOT_RUN = {
     "git clone, conda create, conda install mpi4py, pip install -e .": "needs a package index; CI starts with it",
     "wandb login": "needs an account at W&B",
-    "download.sh alpaca": "needs the Hugging Face hub",
+    "download.sh alpaca": "needs the Hugging Face Hub",
     "FlashAttention": "needs a GPU",
 }
 """The commands that no test of this folder runs, with the reason."""

@@ -80,7 +80,7 @@ def test_a_resumed_run_sends_what_a_tracker_lacks(
     with send_metrics(config, tmp_path):
         take_steps(tmp_path, 0, 3)
     assert unreliable.ends == []
-    assert f"metrics.report_to: tensorboard lacks metrics of {tmp_path}. To send them, continue" in caplog.text
+    assert f"metrics.report_to: tensorboard is missing metrics from {tmp_path}. To send them, continue" in caplog.text
     unreliable.refusals = 0
     for _ in range(2):
         with send_metrics(config, tmp_path):
@@ -120,7 +120,7 @@ def test_a_run_does_not_wait_for_a_tracker_that_hangs(
             take_steps(tmp_path, 0, 2)
     finally:
         hangs.set()
-    assert "tensorboard lacks metrics" in caplog.text
+    assert "tensorboard is missing metrics" in caplog.text
 
 
 @pytest.mark.slow

@@ -88,14 +88,14 @@ def test_the_engine_gets_max_lora_rank_and_max_loras(served_model_dir: Path) -> 
         ({"adapter": "hf://h/x"}, "read from folders and object storage"),
         ({"adapter": "/absent/adapter"}, "/absent/adapter: is missing adapter_config.json or"),
         ({"adapter": "/absent/not a name"}, "may contain only letters, digits"),
-        ({"adapter": "/a", "engine": {"enable_lora": True}}, "engine.enable_lora: cannot be combined with adapter"),
+        ({"adapter": "/a", "engine": {"enable_lora": True}}, "engine.enable_lora: can't be combined with adapter"),
         (
             {"adapter": "/a", "engine": {"worker_extension_cls": "x"}},
-            "engine.worker_extension_cls: cannot be combined with adapter",
+            "engine.worker_extension_cls: can't be combined with adapter",
         ),
         (
             {"adapter": "/a", "engine": {"lora_modules": ["x=/y"]}},
-            "engine.lora_modules: cannot be combined with adapter",
+            "engine.lora_modules: can't be combined with adapter",
         ),
     ],
 )

@@ -409,7 +409,7 @@ def test_plans_leave_out_what_an_optimizer_is_refused_with(make_plan: Any) -> No
     free = ["optimizer.name=schedulefree_adamw", "schedule.name=constant"]
     plan = make_plan(*free, memory_gib=8.0)
     assert {row.name.split()[0] for row in plan.memory} == {"single", "ddp", "fsdp"}
-    with pytest.raises(ConfigError, match=r"schedulefree_adamw can't be used with training\.strategy=deepspeed"):
+    with pytest.raises(ConfigError, match=r"schedulefree_adamw can't be combined with training\.strategy=deepspeed"):
         make_plan(*free, "training.strategy=deepspeed")
 
 
