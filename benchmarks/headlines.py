@@ -49,8 +49,7 @@ HEADLINES = (
         quantity="pairs/s",
         better="higher",
         other="TRL",
-        measured="Both train a 45M-parameter Llama on the same preference pairs of different lengths, four per "
-        "step.",
+        measured="Both train a 45M-parameter Llama on the same preference pairs of different lengths, four per step.",
         depends_on_cpu="partly",
         reason="TRL pads the shorter completion and computes each prompt twice on any device. On a CPU, it also "
         "runs the output layer on prompts and padding, and this layer is more than half of this model.",

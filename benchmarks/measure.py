@@ -103,8 +103,8 @@ loss, the optimizer and communication.
 DETAILS = """\
 ## All results
 
-Each section is a script in `benchmarks/`, whose docstring describes the method. Results without a range mostly come from
-one short round, so they're noisy.
+Each section is a script in `benchmarks/`, whose docstring describes the method. Results without a range mostly come
+from one short round, so they're noisy.
 """
 
 

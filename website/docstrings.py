@@ -23,7 +23,7 @@ class Docstrings(griffe.Extension):
             obj.docstring.value = _EXAMPLE.sub(_format_example, text)
 
     def on_class_members(self, *, cls: griffe.Class, **_: object) -> None:
-        """Drops a configuration class's members. The settings reference has its fields, and its methods are internal."""
+        """Drops a configuration class's members. Its fields are in the settings reference."""
         if cls.path.startswith("raylm.config."):
             for name in list(cls.members):
                 cls.del_member(name)
