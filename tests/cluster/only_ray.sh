@@ -36,7 +36,7 @@ export PATH=$work/venv/bin:/usr/bin:/bin RAY_TMPDIR=$work RAY_AUTH_MODE=token RA
 ray start --head --block --disable-usage-stats --num-cpus=4 --num-gpus=0 --port="$gcs" --dashboard-port="$dashboard" \
     --dashboard-agent-listen-port="$agent" --ray-client-server-port="$client" --min-worker-port=0 --max-worker-port=0 >ray.log &
 address=http://127.0.0.1:$dashboard
-request=(curl --silent --fail --retry 150 --retry-delay 2 --retry-all-errors)
+request=(curl --silent --fail --max-time 60 --retry 150 --retry-delay 2 --retry-max-time 300 --retry-all-errors)
 "${request[@]}" --header "Authorization: Bearer $RAY_AUTH_TOKEN" "http://127.0.0.1:$agent/api/local_raylet_healthz" >/dev/null
 
 ray job submit --address "$address" --runtime-env runtime_env.yaml --working-dir project -- \

@@ -23,7 +23,7 @@ def test_the_table_has_exact_values_and_the_best_trial_first(tmp_path: Path) -> 
         Trial(1, {RATE: 0.00011000000000000002}, "finished", reports=make_reports([1.0, 3.0])),
     ]
     table = finish_sweep(make_trial_configs(tmp_path), trials, interrupted=False).trials_dataframe
-    assert table.fillna("").to_numpy().tolist() == [
+    assert table.astype(object).fillna("").to_numpy().tolist() == [
         [1, "finished", 1.0, 1, 3.0, 2, 16, 0.00011000000000000002, ""],
         [0, "failed", "", "", 0.5, 1, 8, "", "None"],
     ]
