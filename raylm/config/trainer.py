@@ -104,13 +104,13 @@ class TrainerConfig(BaseConfig):
     resume: Location | None = None
     """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `run.dir`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Steps between evaluations. Default: only at the end. Needs `data.eval`."""
+    """Steps between evaluations. Default: only at the end. Needs `data.eval` or `data.eval_ratio`."""
     evals_per_epoch: Annotated[int, Field(ge=1)] | None = None
     """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch."""
     eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between evaluations, instead of `eval_interval_steps`."""
     eval_on_start: bool = False
-    """Also evaluate before step 1 to get the base model's loss. Needs `data.eval`."""
+    """Also evaluate before step 1 to get the base model's loss. Needs `data.eval` or `data.eval_ratio`."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
     """Stop after this many evaluations without improvement. Needs `training.eval_interval_steps` or
     `training.evals_per_epoch`."""

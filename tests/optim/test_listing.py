@@ -56,7 +56,7 @@ def test_the_command_prints_the_table(capsys: pytest.CaptureFixture[str]) -> Non
     assert facts["lion"]["options"] == {"betas": [0.9, 0.99]}
     assert facts["came"]["state"] == "1 + 2 (rows + columns)"
     assert facts["galore"]["state"] == "2 (rank x longer side) + rank x shorter"
-    assert facts["adamw_8bit"]["state"] == "2 of 8 bits"
+    assert facts["adamw_8bit"]["state"] == "2 (8-bit)"
 
 
 def test_all_optimizers_of_lmflow_exist() -> None:
