@@ -111,7 +111,7 @@ def list_vllm_classes() -> set[str]:
 )
 def test_template_kwargs_only_set_template_variables(app: FastAPI, path: str, body: Body) -> None:
     for name in ("tokenize", "padding", "max_length", "tokenizer_kwargs", "return_tensors", "chat_template"):
-        assert_refused(post(app, path, {**body, "chat_template_kwargs": {name: "1"}}), f"{name} is an")
+        assert_refused(post(app, path, {**body, "chat_template_kwargs": {name: "1"}}), f"{name} is a tokenizer")
     variables = {"enable_thinking": False, "documents": [], "add_generation_prompt": True, "max_words": 10**9}
     assert post(app, path, {**body, "chat_template_kwargs": variables}).is_success
 
@@ -176,9 +176,9 @@ def test_embeddings_are_converted_once_per_type(app: FastAPI) -> None:
         ({"prefixItems": [{"minItems": 10**6}, {"minItems": 10**6}, {"minItems": -(10**9)}]}, "minItems"),
         ({"prefixItems": [{"minItems": 500_000}] * 2}, None),
         ({"anyOf": [{"type": "array", "maxItems": 2e9}]}, "maxItems"),
-        ({"pattern": "^a{2,10000}$"}, "Repetitions"),
-        ({"pattern": "^a{99999999999999999999}$"}, "Repetitions"),
-        ({"pattern": '^"a{1000}$'}, "Repetitions"),
+        ({"pattern": "^a{2,10000}$"}, "Repeat counts"),
+        ({"pattern": "^a{99999999999999999999}$"}, "Repeat counts"),
+        ({"pattern": '^"a{1000}$'}, "Repeat counts"),
         ({"pattern": "^[a-z]{1,255}{}$", "maxItems": 100, "maxLength": 10**9}, None),
     ],
 )

@@ -43,7 +43,7 @@ def test_an_unreachable_server_does_not_hide_the_others(first: ScriptedServer) -
     assert listing["data"] == first.cards
     assert listing["warnings"][0].startswith(f"{absent}: isn't responding")
     page = client.get("/views/chat").text
-    assert f"{absent}: isn't responding" in page
+    assert f"{absent}: isn&#39;t responding" in page
     assert "<chat-panel" in page
     assert client.post(CHAT, json=REQUEST).status_code == 200
     assert f"{absent}: isn't responding" in client.post(CHAT, json={**REQUEST, "model": "other"}).text
