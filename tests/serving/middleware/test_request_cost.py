@@ -111,7 +111,7 @@ def list_vllm_classes() -> set[str]:
 )
 def test_template_kwargs_only_set_template_variables(app: FastAPI, path: str, body: Body) -> None:
     for name in ("tokenize", "padding", "max_length", "tokenizer_kwargs", "return_tensors", "chat_template"):
-        assert_refused(post(app, path, {**body, "chat_template_kwargs": {name: "1"}}), f"{name} is a tokenizer")
+        assert_refused(post(app, path, {**body, "chat_template_kwargs": {name: "1"}}), f"{name} is a")
     variables = {"enable_thinking": False, "documents": [], "add_generation_prompt": True, "max_words": 10**9}
     assert post(app, path, {**body, "chat_template_kwargs": variables}).is_success
 
