@@ -106,7 +106,9 @@ def test_a_sum_is_checked_by_its_counts_and_not_by_the_rows_that_it_keeps() -> N
 def test_the_limit_applies_to_each_dataset(tokenizer: Any) -> None:
     long = chat("a", "yes " * 80)
     report = _count(tokenizer, [long, *[chat("a", "b")] * 89], [long] * 10)
-    with pytest.raises(DataError, match=r"1\.jsonl: 10 of 10 rows .* First bad row: 1\.jsonl: line 1 .*data\.truncation"):
+    with pytest.raises(
+        DataError, match=r"1\.jsonl: 10 of 10 rows .* First bad row: 1\.jsonl: line 1 .*data\.truncation"
+    ):
         report.check("data.train", on_bad_row="error", max_bad_ratio=0.2)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0.2, is_partial=True)  # too few rows to judge
     with pytest.raises(DataError, match="30 of 30 rows"):
