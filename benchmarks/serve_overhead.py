@@ -33,6 +33,7 @@ from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.serving import ServeConfig
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
+from raylm.utils.cores import count_cores
 from tests.ports import free_port
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -169,9 +170,15 @@ def run_ray_llm(folder: str, port: int) -> None:
             "max_model_len": config.max_model_len,
         },
         placement_group_config={"bundles": [{"CPU": 1}]},
-        runtime_env={"env_vars": dict(make_replica_environment(config, on_cpu=ON_CPU))},
+        runtime_env={"env_vars": make_peer_environment(config)},
     )
     serve.run(build_openai_app({"llm_configs": [model]}), blocking=True)
+
+
+def make_peer_environment(config: ServeConfig) -> dict[str, str]:
+    """Returns the environment of a lone raylm replica, which uses every core if it has no GPU."""
+    threads = {"OMP_NUM_THREADS": str(count_cores())} if ON_CPU else {}
+    return make_replica_environment(config, on_cpu=ON_CPU) | threads
 
 
 def build_command(server: str, config: ServeConfig) -> tuple[list[str], dict[str, str]]:
@@ -188,7 +195,7 @@ def build_command(server: str, config: ServeConfig) -> tuple[list[str], dict[str
     command += ["--served-model-name", NAME, "--dtype", config.dtype, *EAGER]
     command += ["--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--max-model-len", str(config.max_model_len)]
     command += ["--host", "127.0.0.1", "--port", str(config.port), "--disable-uvicorn-access-log"]
-    return command, dict(make_replica_environment(config, on_cpu=ON_CPU))
+    return command, make_peer_environment(config)
 
 
 def measure_server(server: str, folder: str, loads: Sequence[Load]) -> dict[str, float]:

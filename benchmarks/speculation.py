@@ -38,6 +38,7 @@ from raylm.config.speculative import SpeculationConfig
 from raylm.models.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.serving.engine_args import build_vllm_argv
+from raylm.utils.cores import count_cores
 from raylm.utils.dtypes import has_native_bf16
 from tests.serving.servers import bare_server
 
@@ -123,7 +124,7 @@ def server(config: ServeConfig) -> Iterator[str]:
     words = build_vllm_argv(
         config, resolve_model_folder(config.model), on_cpu=True, native_bf16=has_native_bf16(torch.device("cpu"))
     )
-    variables = make_replica_environment(config, on_cpu=True)
+    variables = make_replica_environment(config, on_cpu=True) | {"OMP_NUM_THREADS": str(count_cores())}
     with tempfile.TemporaryDirectory() as folder, bare_server(words, variables, Path(folder) / "log") as url:
         yield url
 

@@ -90,7 +90,7 @@ def _print_rows(rows: "list[PreviewRow]") -> None:
 
     previous_problem = ""
     for row in rows:
-        print(f"{row.where}  {len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} carry loss")
+        print(f"{row.where}  {len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss")
         problem = "the same problem" if row.problem == previous_problem else row.problem
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
         print(f"rejected: {problem}" if row.problem else marked)

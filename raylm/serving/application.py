@@ -10,7 +10,6 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server, warn_if_open
-from raylm.utils.cores import count_cores
 from raylm.utils.ray_internals import set_deployment_options
 
 if TYPE_CHECKING:
@@ -141,7 +140,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
         if args.label_selector:
             options["placement_group_bundle_label_selector"] = [args.label_selector]  # Serve uses it for all bundles
         num_gpus = 0
-    environment = make_replica_environment(args, on_cpu=model.num_gpus == 0, alone=model.is_alone)
+    environment = make_replica_environment(args, on_cpu=model.num_gpus == 0)
     deployment = serve.deployment(
         replica_class,
         name=model.deployment,
@@ -170,12 +169,11 @@ def make_runtime_env(variables: Mapping[str, str]) -> dict[str, Any]:
     return {**runtime_env, "env_vars": {**inherited, **variables}}
 
 
-def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = True) -> dict[str, str]:
+def make_replica_environment(args: ModelArgs, *, on_cpu: bool) -> dict[str, str]:
     """Returns the environment variables of a replica and its engine.
 
     Without a GPU, the engine runs the model in its own process instead of a worker process, which saves one process
-    start and one hop. It uses one thread per core, or `num_cpus` threads if other replicas or models may run on the
-    node (`alone` is False).
+    start and one hop. It uses `num_cpus` threads, unless the replica raises that (`PlannedModel.uses_all_cores`).
     """
     environment = {
         "VLLM_NO_USAGE_STATS": "1",
@@ -184,12 +182,9 @@ def make_replica_environment(args: ModelArgs, *, on_cpu: bool, alone: bool = Tru
         "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0",  # an allowed host could redirect to any other
     }
     if on_cpu:
-        num_threads = args.num_cpus
-        if alone and args.max_replicas == 1:
-            num_threads = count_cores()
         environment |= {
             "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # AsyncLLM still starts its engine process; the worker runs in it
-            "OMP_NUM_THREADS": str(num_threads),
+            "OMP_NUM_THREADS": str(args.num_cpus),
             **make_cpu_environment(args.engine),
         }
     return environment

@@ -71,8 +71,8 @@ class PlannedModel(BaseConfig):
     """Number of GPUs per replica."""
     adapters: dict[str, str]
     """Name -> `digest_probe` of the adapters that can be served when the server starts."""
-    is_alone: bool
-    """Whether the application has no other model, so that its engine can use all CPU cores."""
+    uses_all_cores: bool
+    """Whether this is the application's only replica and has no GPU, so its engine can use all of its node's cores."""
     version: str
     """Changes with a replica's settings and files. Serve replaces replicas whose version differs."""
 
@@ -256,7 +256,7 @@ def _plan_model(
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
         adapters=adapters.accepted,
-        is_alone=is_alone,
+        uses_all_cores=is_alone and args.max_replicas == 1 and not num_gpus,
         version=compute_replica_version(args, admission),
     )
 

@@ -79,8 +79,7 @@ class Replica:
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
         os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
-        owns_cores = plan and any(each.args == args and each.is_alone and not each.num_gpus for each in plan.models)
-        if owns_cores and args.max_replicas == 1:
+        if plan and any(model.args == args and model.uses_all_cores for model in plan.models):
             os.environ["OMP_NUM_THREADS"] = str(count_cores())  # the driver only knows its own node's cores
         if admission and node_key:
             admission = admission.with_fallback_key(make_single_key(node_key))

@@ -23,7 +23,6 @@ from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
 from raylm.serving.status import extract_failure_reason
-from raylm.utils.cores import count_cores
 from raylm.utils.placement import Node
 from tests.conftest import is_running
 from tests.ports import free_port
@@ -201,11 +200,22 @@ def test_several_replicas_do_not_bind_to_the_same_cores() -> None:
     private = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
     private |= {"VLLM_MAX_N_SEQUENCES": "128", "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0"}
     assert make_replica_environment(ServeArgs(model="m"), on_cpu=False) == private
-    alone = make_replica_environment(ServeArgs(model="m"), on_cpu=True)
-    assert alone["OMP_NUM_THREADS"] == str(count_cores())
     several = make_replica_environment(ServeArgs(model="m", num_replicas=2, num_cpus=4), on_cpu=True)
-    assert several == {**alone, "OMP_NUM_THREADS": "4"}
+    assert several["OMP_NUM_THREADS"] == "4"
     assert several["VLLM_CPU_OMP_THREADS_BIND"] == "nobind"
+
+
+@pytest.mark.parametrize(
+    ("gpus", "settings", "expected"),
+    [
+        (0, {"model": "org/m"}, True),
+        (1, {"model": "org/m"}, False),
+        (0, {"model": "org/m", "num_replicas": [1, 2]}, False),
+        (0, {"models": [{"model": "org/m"}, {"model": "org/n"}]}, False),
+    ],
+)
+def test_only_a_lone_cpu_replica_uses_all_cores(gpus: int, settings: dict[str, object], expected: bool) -> None:
+    assert plan([Node({"CPU": 8, "GPU": gpus})], **settings).models[0].uses_all_cores is expected
 
 
 def test_an_engine_on_a_cpu_compiles_nothing_unless_asked_to() -> None:

@@ -246,7 +246,7 @@ class DataReport:
             f"{format_count(self.tokens, 'token')}"
         )
         if self.loss_tokens:  # else they are prompts
-            line += f", {self.loss_tokens:,} carry loss"
+            line += f", {self.loss_tokens:,} used in the loss"
         total = sum(source.tokens for source in self.sources)
         if len(self.sources) > 1 and total:
             fractions = ", ".join(f"{source.path} {source.tokens / total:.1%}" for source in self.sources)

@@ -107,7 +107,7 @@ def format_plan(plan: Plan) -> list[str]:
         f"method          {plan.method}",
         f"trains          {plan.trainable_parameters:,} of {plan.parameters:,} parameters ({percent:.2f}%)",
         f"run             {plan.strategy}, workers: {plan.workers}, {plan.device}, {plan.precision}",
-        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f}% of tokens carry loss ({source})",
+        f"data            {sequences}, {100 * plan.loss_token_ratio:.0f}% of tokens used in the loss ({source})",
     ]
     if rejected:
         lines.append(f"rejected rows   {rejected}, among the rows read")

@@ -34,7 +34,7 @@ def log_overview(
         "run directory": format_path(str(job.run.store)),
     }
     lines = align_columns([[f"  {name}", value] for name, value in facts.items()])
-    logger.info("the workers have started:\n%s", "\n".join(lines))
+    logger.info("workers started:\n%s", "\n".join(lines))
 
 
 def _name_device(device: torch.device) -> str:

@@ -88,7 +88,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
         [line["train/loss"] for line in lines if "train/loss" in line], 1e-5
     )
     assert (rows["rows rejected"], rows["reasons"]) == (["6"], ['{"too_long": 4, "no_loss": 2}'])
-    assert (rows["rows read"], rows["rows used"], rows["tokens that carry loss"]) == (["30"], ["24"], ["1,000"])
+    assert (rows["rows read"], rows["rows used"], rows["tokens used in the loss"]) == (["30"], ["24"], ["1,000"])
     assert rows["a|b<i>.json"] == ["20", "16", "3,000"]
     config = load_config(TrainConfig, finished / "config.yaml")
     assert rows["optimizer.learning_rate"] == ["0.01"]
