@@ -209,7 +209,9 @@ def compute_version(*parts: object) -> str:
     return hashlib.sha256(repr([__version__, *parts]).encode()).hexdigest()[:16]
 
 
-def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None = None) -> str:
+def compute_replica_version(
+    args: ModelArgs, admission: AdmissionSettings | None = None, *, uses_all_cores: bool = False
+) -> str:
     """Returns a model's replica version, which changes with its settings and the files they refer to.
 
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
@@ -220,7 +222,7 @@ def compute_replica_version(args: ModelArgs, admission: AdmissionSettings | None
         contents.append(Model(args.speculation.model))
     fingerprints = [fingerprint_content(content) for content in contents]
     settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
-    return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission)
+    return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission, uses_all_cores)
 
 
 def _plan_model(
@@ -250,14 +252,15 @@ def _plan_model(
         make_speculative_config(entry.speculation, folder, use_gpu=num_gpus > 0, max_model_len=entry.max_model_len)
     adapters = resolve_adapters(entry)
     args = entry.model_copy(update=adapters.settings)
+    uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
     return PlannedModel(
         args=args,
         requested=entry,
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
         adapters=adapters.accepted,
-        uses_all_cores=is_alone and args.max_replicas == 1 and not num_gpus,
-        version=compute_replica_version(args, admission),
+        uses_all_cores=uses_all_cores,
+        version=compute_replica_version(args, admission, uses_all_cores=uses_all_cores),
     )
 
 

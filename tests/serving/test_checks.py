@@ -218,6 +218,13 @@ def test_only_a_lone_cpu_replica_uses_all_cores(gpus: int, settings: dict[str, o
     assert plan([Node({"CPU": 8, "GPU": gpus})], **settings).models[0].uses_all_cores is expected
 
 
+def test_scaling_restarts_a_replica_only_if_its_thread_count_changes() -> None:
+    nodes = [Node({"CPU": 8})]
+    one, two, three = (plan(nodes, model="org/m", num_replicas=count).models[0].version for count in (1, 2, 3))
+    assert one != two
+    assert two == three
+
+
 def test_an_engine_on_a_cpu_compiles_nothing_unless_asked_to() -> None:
     """Otherwise, vLLM compiles a function at the first request with log-probabilities, even with enforce_eager."""
     compiles = ServeArgs(model="m", engine={"enforce_eager": False})
