@@ -27,7 +27,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.secrets import redact_secrets
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
-from raylm.runs.trackers.wandb import WandbTracker
+from raylm.runs.trackers.wandb import WandbTracker, is_offline
 from raylm.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -71,7 +71,7 @@ def check_trackers(config: MetricsConfig) -> None:
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError("metrics.report_to", f"{name} is not installed.", suggest_extra("tracking"))
-    if "wandb" in config.report_to and config.wandb.mode == "online" and not os.environ.get("WANDB_API_KEY"):
+    if "wandb" in config.report_to and not is_offline(config.wandb) and not os.environ.get("WANDB_API_KEY"):
         import wandb
 
         if not wandb.api.api_key:

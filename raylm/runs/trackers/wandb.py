@@ -7,12 +7,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from raylm.config.metrics import WandbConfig
 from raylm.config.train import TrainConfig
 from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets
 
 INIT_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0
+
+
+def is_offline(config: WandbConfig) -> bool:
+    """Returns whether the settings or WANDB_MODE forbid uploads. `wandb.init(mode=...)` overrides that variable."""
+    return config.mode == "offline" or os.environ.get("WANDB_MODE") in ("offline", "dryrun", "disabled")
 
 
 class WandbTracker:
@@ -35,7 +41,7 @@ class WandbTracker:
             tags=metrics_config.tags,
             config=make_job_paths_relative(hide_secrets(config.model_dump(mode="json"))),
             dir=str(run_dir),
-            mode=metrics_config.wandb.mode,
+            mode="offline" if is_offline(metrics_config.wandb) else "online",
             resume="allow",
             reinit="create_new",
             settings=wandb.Settings(

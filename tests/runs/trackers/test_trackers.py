@@ -106,6 +106,17 @@ def test_tensorboard_gets_each_figure_once_over_sessions(tmp_path: Path) -> None
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("mode", ["offline", "disabled"])
+def test_wandb_mode_keeps_a_run_local(mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_MODE", mode)
+    config = make_run(tmp_path, "metrics.report_to=[wandb]")
+    check_trackers(config.metrics)  # there's no API key
+    with send_metrics(config, tmp_path):
+        take_steps(tmp_path, 0, 2)
+    assert [row["_step"] for row in wandb_history(tmp_path)] == [1, 2]
+
+
+@pytest.mark.integration
 def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
     settings = [
         "metrics.report_to=[wandb]",
