@@ -21,7 +21,12 @@ from raylm.evaluation.report import TaskResult
 
 EXAMPLE = Path(__file__).parents[1] / "examples/banking77"
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"
-METHODS = ("lora", "lisa", "full")
+RUNS = {
+    "lora": ["training.method=lora"],
+    "lisa": ["training.method=lisa"],
+    "lisa-2e-4": ["training.method=lisa", "optimizer.learning_rate=2e-4"],
+    "full": ["training.method=full"],
+}
 MIN_ACCURACY = 0.75
 
 
@@ -35,19 +40,19 @@ def main() -> None:
         shutil.copy(EXAMPLE / "tasks.yaml", ".")
         table = {"base": describe(evaluate(BASE, system=Path("base_prompt.txt").read_text()), minutes=0)}
         results = {}
-        for method in METHODS:
-            minutes = train(method)
-            results[method] = evaluate(f"runs/{method}", against=None if method == "lora" else "runs/lora")
-            table[method] = describe(results[method], minutes)
+        for name in RUNS:
+            minutes = train(name)
+            results[name] = evaluate(f"runs/{name}", against=None if name == "lora" else "runs/lora")
+            table[name] = describe(results[name], minutes)
     print(json.dumps(table))
     if results["lora"].scores["lora"].value < MIN_ACCURACY:
         raise SystemExit(f"LoRA got fewer than {MIN_ACCURACY:.0%} of the questions right.")
 
 
-def train(method: str) -> float:
+def train(name: str) -> float:
     """Runs `raylm train`, and returns its wall time in minutes, including startup and export."""
     started = time.monotonic()
-    settings = [f"training.method={method}", f"run.dir=runs/{method}"]
+    settings = [*RUNS[name], f"run.dir=runs/{name}"]
     subprocess.run([Path(sys.executable).with_name("raylm"), "train", EXAMPLE / "train.yaml", *settings], check=True)
     return (time.monotonic() - started) / 60
 
