@@ -246,7 +246,8 @@ def _estimate_memory(
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
     accumulated = has_split_turns or config.count_gradient_accumulation_steps(ranks) > 1
-    traced = trace(is_fsdp or stage > 1, accumulated, converted)
+    holds_gradients = accumulated or config.strategy == "ddp"  # DDP's buckets stay allocated between steps
+    traced = trace(is_fsdp or stage > 1, holds_gradients, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak
     keeps_copies = config.strategy in ("single", "ddp") and accumulated and precision != "fp32"
     keeps_copies &= not config.parks_blocks(precision)  # as in Strategy.keeps_copies
