@@ -37,7 +37,7 @@ def compute_data_stats(
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
 ) -> dict[str, Any]:
-    """Tokenizes data.train in this process, ignoring data.eval_ratio. Returns DataReport.summary plus these keys:
+    """Tokenizes data.train in this process, before the data.eval_ratio split. Returns DataReport.summary plus:
 
     percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100%, including rows that are too long.
     padding: unused fraction of the packed sequences of an epoch.

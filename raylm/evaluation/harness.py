@@ -147,7 +147,7 @@ def _exclude_questions(name: str, task: "ConfigurableTask") -> None:
     task.test_docs = lambda: questions
     rows = questions if examples.process_docs is config.process_docs else list(task.fewshot_docs())
     if len(rows) != len(questions):
-        problem = f"{task.task_name} draws few-shot examples from the evaluated split, which could leak the answer."
+        problem = f"{task.task_name} filters its split differently for few-shot examples, which could leak the answer."
         raise ConfigError(f"task {name}", problem, "Set num_fewshot: 0.")
     if config.num_fewshot >= len(rows):
         problem = f"{task.task_name} has only {format_count(len(rows) - 1, 'row')} for examples."

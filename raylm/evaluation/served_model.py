@@ -52,7 +52,7 @@ def check_server_settings(config: EvaluateConfig, generative_tasks: Sequence[Tas
         if name in changed and all(is_server):
             raise ConfigError(name, f"does not apply to {target}.", "Remove it.")
         if name in changed:
-            logger.warning("%s does not apply to %s, so it only affects the local model.", name, target)
+            logger.warning("%s does not apply to %s, because the server uses its own settings.", name, target)
 
 
 def add_model_name(model: str, api_key_env: str) -> str:

@@ -40,7 +40,7 @@ def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
                 raise ConfigError(key, f"{name} was a Python object, which raylm does not store.", remedy)
             if name not in known_names:
                 logger.warning(
-                    "%s: the code of %s, or a value that it uses, has changed. Completed trials won't be rerun.",
+                    "%s: the code of %s, or a value that it uses, has changed. Trials that ended won't be rerun.",
                     key,
                     remove_fingerprint(name),
                 )

@@ -125,7 +125,7 @@ def _check_unused(sweep_dir: Path) -> None:
 
 
 def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_failed: bool = False) -> SweepResult:
-    """Resumes a sweep. Completed trials are skipped, and the rest continue from their latest checkpoints.
+    """Resumes a sweep. Trials that already ended are skipped, and the rest continue from their latest checkpoints.
 
     overrides: new values of settings that may change, such as `budget.trials`.
     retry_failed: whether failed trials continue too.

@@ -121,7 +121,7 @@ def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:
         events = read_events(run)
         if events and events[0]["time"] == probe.started:
             return run, probe.step
-    raise RunDirError(probe.run, f"produced {model}, but no longer exists.", "Pass the folder with your runs.")
+    raise RunDirError(probe.run, f"produced {model}, but was moved or deleted.", "Pass the folder with your runs.")
 
 
 def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:

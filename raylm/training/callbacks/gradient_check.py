@@ -1,14 +1,14 @@
 """Checks the gradients on the run's own device before the first step.
 
 `verify_model_outputs` checks every model's forward pass, but a fast kernel can still have a broken backward pass, and
-the loss usually falls anyway. So a short test sequence goes through both the run's code path and a plain reference path
+the loss usually falls anyway. So a short test batch goes through both the run's code path and a plain reference path
 (objectives/gradients.py). A run that can share prefixes is tested with and without a tree.
 
 Rounding noise depends on the model, so it's measured by rerunning the reference with different rounding errors.
 Rounding can also route a token to different experts, which has a large effect, so all paths reuse the reference's
 routing. Not every router allows that, and the noise is measured only once, so a difference counts only if it shows up
-in the same parameter for several sequences. If the first sequence matches, no more are tested. If rounding explains
-even a gross difference in every sequence, it could be hiding a bug, and the check is inconclusive.
+in the same parameter for several batches. If the first batch matches, no more are tested. If rounding explains
+even a gross difference in every batch, it could be hiding a bug, and the check is inconclusive.
 """
 
 import logging
@@ -49,7 +49,7 @@ has 0.07, tiny dense models up to 0.07, and tiny models with experts up to 0.6."
 GROSS_DIFFERENCE = 0.3
 """Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
 NUM_PROBE_ROWS = 3
-"""Number of test sequences that must show a difference."""
+"""Number of test batches that must show a difference."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises ModelError for a gross difference."""
     advice = "If the loss looks wrong, compare a few steps with model.attention=eager"
     if difference is None:
-        return f"the gradients were not checked: the test sequence's gradients are not finite in {run.precision}"
+        return f"the gradients were not checked: the test batch's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
         reason = f"{_describe(difference)}, but rounding alone also has a large effect, so training continues"
         return f"the gradients could not be checked: {reason}. {advice}"
