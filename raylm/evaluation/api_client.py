@@ -27,6 +27,8 @@ BATCH_ROWS = 16
 """Rows that are sent and stored at once."""
 NUM_REQUESTS = 8
 """Number of concurrent requests."""
+MAX_RETRIES = 5
+"""Retries per request, which wait about 15 seconds in total."""
 _TOO_LONG = re.compile(
     r"context[ _](length|window|size)|maximum model length|too long|too many tokens|input token count", re.IGNORECASE
 )
@@ -72,7 +74,7 @@ class ApiClient:
             headers["Authorization"] = f"Basic {credentials}"
             self._secrets += [password or user, credentials]
         self._openai = openai.OpenAI(
-            base_url=self.url, api_key=api_key, max_retries=5, default_headers=headers, default_query=query
+            base_url=self.url, api_key=api_key, max_retries=MAX_RETRIES, default_headers=headers, default_query=query
         )
 
     def list_models(self) -> list["Model"]:

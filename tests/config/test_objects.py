@@ -201,6 +201,7 @@ def validate(section_class: type[BaseModel], name: str, value: object) -> object
     return getattr(section, name)
 
 
+@pytest.mark.integration
 def test_each_setting_treats_a_path_as_its_text() -> None:
     text = "folder/file.yaml"
     accepted = set()

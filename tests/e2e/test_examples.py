@@ -39,6 +39,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("path", [path for path in EXAMPLES if path != TOOLS], ids=lambda path: path.stem)
+@pytest.mark.integration
 def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
     overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
@@ -57,6 +58,7 @@ def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypa
     assert plan.trainable_parameters > 0
 
 
+@pytest.mark.integration
 def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

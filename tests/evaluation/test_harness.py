@@ -100,6 +100,7 @@ TASKS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("num_fewshot", [0, 2])
 @pytest.mark.parametrize("chat", [False, True])
+@pytest.mark.integration
 def test_prompts_are_those_of_lm_eval(
     harness: Any, tmp_path: Path, tokenizer: Any, chat: bool, num_fewshot: int
 ) -> None:

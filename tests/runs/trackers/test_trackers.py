@@ -148,6 +148,7 @@ def test_wandb_offline_goes_on_with_the_same_run(tmp_path: Path) -> None:
     assert config_items["model"]["path"] == "some/model"
 
 
+@pytest.mark.integration
 def test_mlflow_writes_a_database_of_the_run(tmp_path: Path) -> None:
     settings = [
         "metrics.report_to=[mlflow]",
@@ -198,6 +199,7 @@ def test_a_run_without_steps_leaves_nothing_in_trackers(tmp_path: Path) -> None:
     assert {path.name for path in tmp_path.iterdir()} - {"home"} == {".raylm-run", "config.yaml", "ranks"}
 
 
+@pytest.mark.integration
 def test_no_secret_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, capfd: Any
 ) -> None:

@@ -302,6 +302,7 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
+@pytest.mark.integration
 def test_a_plan_for_gpus_advises_on_checkpointing(
     plan_three_blocks: Any, large_micro_batch: list[str], tmp_path: Path
 ) -> None:

@@ -241,6 +241,7 @@ def _evaluate(folder: Path, data: str, limit: int | None = None) -> float:
 
 
 @pytest.mark.parametrize("kind", ["fp8", "int8", "int4"])
+@pytest.mark.integration
 def test_the_losses_are_those_of_raylm_evaluate_also_after_long_prompts(kind: str, tmp_path: Path) -> None:
     data = _write_rows(tmp_path / "rows.jsonl", _chats(3, "x" * 600))
     run = _run_directory(tmp_path / "run", f"data.train={data}", f"data.eval={data}", max_position_embeddings=1024)
@@ -303,6 +304,7 @@ def test_each_kind_of_row_calibrates_and_few_tokens_warn(
     assert "too few for a good calibration" in caplog.text
 
 
+@pytest.mark.integration
 def test_rows_with_images_calibrate_and_have_a_loss(tmp_path: Path) -> None:
     result = raylm.quantize(build_model(tmp_path / "model"), tmp_path / "int4", data=str(write_data(tmp_path, 4)))
     assert result.loss_after == pytest.approx(result.loss_before, rel=0.1)
