@@ -53,7 +53,7 @@ _MODEL_KEYS = set(ModelArgs.model_fields)
 _UNINHERITED_KEYS = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
 _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
-"""Settings that Serve changes without restarting replicas."""
+"""Settings that Serve changes without restarting replicas, unless `uses_all_cores` changes with them."""
 _SHARED_LIMITS = ("max_concurrent", "requests_per_minute", "tokens_per_minute")
 """Limits that count several requests together, so that one process must see all requests."""
 
