@@ -9,9 +9,13 @@ Weights are quantized after the adapters are added, one at a time as the strateg
 The device never holds the whole unquantized model.
 """
 
+import functools
 import logging
+import math
 import re
+import warnings
 from collections import Counter
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -142,6 +146,7 @@ def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
     """Returns a module of bitsandbytes with the same weight, not yet quantized, and the same bias."""
     from bitsandbytes.nn import Linear4bit, Params4bit
 
+    _fix_cpu_dequantization()
     module = Linear4bit(linear.in_features, linear.out_features, compute_dtype=compute_dtype, device="meta")
     module.weight = Params4bit(linear.weight.data, quant_type=_get_quant_type(linear), module=module)
     module.bias = linear.bias
@@ -149,6 +154,40 @@ def _as_linear4bit(linear: nn.Linear, compute_dtype: torch.dtype) -> nn.Module:
     module.support_avx512bf16_for_cpu = False
     module.register_forward_pre_hook(_autocast_input)
     return module
+
+
+@functools.cache
+def _fix_cpu_dequantization() -> torch.library.Library:
+    """Makes bitsandbytes dequantize every matrix on a CPU as rows of one block each.
+
+    In bitsandbytes 0.50, the AVX-512 kernel assumes that each row starts a new block, and picks the wrong scales
+    otherwise. Wrapping the operator covers all its callers: the forward pass, the backward pass and PEFT's DoRA.
+    The wrapper stays registered as long as the returned library lives, which the cache ensures.
+    """
+    kernel = torch.library.get_kernel("bitsandbytes::dequantize_4bit", "CPU")
+
+    def dequantize(
+        dispatch_keys: torch.DispatchKeySet,
+        codes: torch.Tensor,
+        scales: torch.Tensor,
+        block_size: int,
+        quant_type: str,
+        shape: Sequence[int],
+        dtype: torch.dtype,
+    ) -> torch.Tensor:
+        size = math.prod(shape)
+        num_blocks = math.ceil(size / block_size)
+        codes = codes.flatten().view(torch.uint8)
+        if num_missing_bytes := num_blocks * block_size // 2 - len(codes):
+            codes = nn.functional.pad(codes, (0, num_missing_bytes))
+        blocks_shape = (num_blocks, block_size)
+        blocks = kernel.call_boxed(dispatch_keys, codes, scales, block_size, quant_type, blocks_shape, dtype)
+        return blocks.flatten()[:size].view(shape)
+
+    library = torch.library.Library("bitsandbytes", "IMPL")
+    with warnings.catch_warnings(action="ignore"):  # PyTorch warns when a kernel is replaced
+        library.impl("dequantize_4bit", dequantize, "CPU", with_keyset=True, allow_override=True)
+    return library
 
 
 def _autocast_input(module: "Linear4bit", inputs: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:

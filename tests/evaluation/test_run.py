@@ -193,8 +193,7 @@ def test_folders_without_a_language_model_are_refused_before_anything_is_written
 def test_int4_without_its_kernels_is_refused_before_anything_is_written(
     tiny_model_dir: Path, task: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if "avx512f" in Path("/proc/cpuinfo").read_text():
-        pytest.skip("this processor has AVX-512")
+    monkeypatch.setattr("raylm.engines.vllm_engine.cpu_lacks", lambda feature: True)
     monkeypatch.setattr("raylm.evaluation.run.is_local", lambda address: True)  # other tests may have connected to Ray
     file = shutil.copytree(tiny_model_dir, tmp_path / "int4") / "config.json"
     file.write_text(json.dumps(read_json(file) | {"quantization_config": {"format": "pack-quantized"}}))

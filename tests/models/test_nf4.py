@@ -25,6 +25,7 @@ from raylm.models.nf4 import (
     replace_with_nf4_linears,
 )
 from raylm.models.structure import get_decoder_blocks
+from tests.models.bnb_reference import dequantize
 from tests.tiny import build_tiny_model
 from tests.vision_models import build_vision_model
 
@@ -128,6 +129,34 @@ def test_products_and_gradients_are_those_of_the_weights(model_dir: Path) -> Non
         torch.testing.assert_close(states.grad, weight.sum(0).expand(2, 5, -1), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.parametrize(("hidden_size", "intermediate_size"), [(32, 96), (40, 4304), (40, 50)])
+def test_the_cpu_kernel_gets_only_whole_blocks(
+    hidden_size: int, intermediate_size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With AVX-512, it picks the wrong scales for any other row length. The last case ends in a partial block."""
+    from bitsandbytes.backends.cpu.ops import lib
+    from peft.utils.integrations import dequantize_module_weight
+
+    kernel = lib.cdequantize_blockwise_cpu_nf4_fp32
+    row_lengths = []
+
+    def record(*arguments: Any) -> None:
+        row_lengths.append(arguments[-1].value)
+        kernel(*arguments)
+
+    monkeypatch.setattr(lib, "cdequantize_blockwise_cpu_nf4_fp32", record)
+    pairs = _pairs(build_tiny_model(tmp_path, hidden_size=hidden_size, intermediate_size=intermediate_size))
+    for layer, _ in pairs:
+        expected = dequantize(layer.weight.data, layer.quant_state)
+        inputs = torch.eye(3, layer.in_features, requires_grad=True)
+        outputs = layer(inputs)
+        outputs.backward(torch.eye(3, layer.out_features))
+        torch.testing.assert_close(outputs, expected.T[:3])
+        torch.testing.assert_close(inputs.grad, expected[:3])
+        torch.testing.assert_close(dequantize_module_weight(layer), expected)  # DoRA's path
+    assert row_lengths == [64] * 3 * len(pairs)
+
+
 def test_only_linear_modules_of_blocks_are_quantised_and_the_rest_is_fp32(model_dir: Path) -> None:
     model = _quantized(model_dir)
     plain = load_model(ModelConfig(path=str(model_dir)), CPU)
@@ -156,8 +185,9 @@ def test_a_stored_type_gives_the_codes_of_its_values(model_dir: Path, tmp_path: 
         torch.testing.assert_close(_weight_of(quantized)[certain], weight[certain], rtol=1e-4, atol=1e-6)
 
 
-def test_gradients_pass_after_a_forward_without(model_dir: Path) -> None:
+def test_gradients_pass_after_a_forward_without(model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """bitsandbytes repacks weights for its CPU kernel in such a forward, and loses the gradient from then on."""
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True)
     quantized, _ = _pairs(model_dir)[0]
     states = torch.randn(1, 3, quantized.in_features)
     with torch.no_grad():

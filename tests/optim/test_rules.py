@@ -91,12 +91,8 @@ def test_every_optimizer_matches_its_update_rule(name: str, options: dict[str, A
         for key, parameter in named:
             found = parameter.detach().numpy()
             wanted = expected[key][step]
-            if name == "muon" and parameter.ndim == 2:  # computes in bfloat16 if the CPU supports it
-                moved = np.linalg.norm(wanted - START[key])
-                assert np.linalg.norm(found - wanted) < 0.02 * moved
-            else:
-                close = TOLERANCES.get(name, 1e-9)
-                np.testing.assert_allclose(found, wanted, rtol=close, atol=close / 100)
+            close = TOLERANCES.get(name, 1e-9)
+            np.testing.assert_allclose(found, wanted, rtol=close, atol=close / 100)
 
 
 @pytest.mark.parametrize("name", ["adamw_8bit", "lion_8bit"])

@@ -26,6 +26,7 @@ from raylm.training.checks.run import check_before_start
 from raylm.training.resolve import resolve
 from raylm.weights.merge import run_merge
 from tests.conftest import PAIRS
+from tests.models.bnb_reference import dequantize_model
 from tests.training.support import ONE_PASS, Rows, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()
@@ -130,7 +131,7 @@ def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
     run_in_process(config, ROWS)
     run_merge(tmp_path / "run/adapter", tmp_path / "merged", None)
 
-    reference = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32, device_map="cpu")
+    reference = dequantize_model(AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32, device_map="cpu"))
     untrained = make_module(load_model(config.model, CPU), config, CPU, "fp32").model
     assert _measure_logit_error(untrained, reference) < 0.02
     reference = PeftModel.from_pretrained(reference, tmp_path / "run/adapter")
@@ -144,9 +145,9 @@ def test_a_bnb_4bit_base_is_trained_as_published_and_exported(
 
 @torch.no_grad()
 def _measure_logit_error(model: torch.nn.Module, reference: torch.nn.Module) -> float:
-    """Returns the relative error. In training mode, bitsandbytes uses the same kernel on every CPU."""
+    """Returns the relative error."""
     ids = torch.arange(5, 40)[None]
-    expected = reference.train()(ids).logits
+    expected = reference(ids).logits
     return float((model(ids).logits - expected).norm() / expected.norm())
 
 

@@ -118,7 +118,9 @@ def test_llama_cpp_predicts_as_transformers(family: str, tmp_path: Path) -> None
         logits = model(ids).logits[0]
     # llama.cpp returns no probabilities for an end token, or for a part of a character.
     letters = [number for token, number in tokenizer.get_vocab().items() if token.isascii() and number > 2]
-    length = max(n for n in range(20, 41) if logits[n - 1].argmax() in torch.tensor(letters))
+    lengths = [n for n in range(20, 41) if logits[n - 1].argmax() in torch.tensor(letters)]
+    gaps = logits.topk(4).values.diff().abs().amin(-1)  # a near tie could go either way on another processor
+    length = max(lengths, key=lambda n: gaps[n - 1])
     expected = logits[length - 1].log_softmax(-1)
     with _llama_cpp(tmp_path / "model.gguf") as post:
         answer = post(

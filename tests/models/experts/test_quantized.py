@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from bitsandbytes.functional import dequantize_4bit, quantize_4bit
+from bitsandbytes.functional import quantize_4bit
 from peft import get_peft_model
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM
@@ -22,6 +22,7 @@ from raylm.models.nf4 import count_original_elements, report_unquantized_weights
 from raylm.models.structure import get_decoder_blocks
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
+from tests.models.bnb_reference import dequantize
 from tests.models.test_families import EXPERTS, FAMILIES, _config, _model
 from tests.training.support import CPU, load_module, make_config
 
@@ -31,7 +32,7 @@ INTEGRATION = pytest.mark.integration
 
 def round_to_nf4(stack: Tensor) -> Tensor:
     """stack: (experts, out_features, in_features)."""
-    flat = [dequantize_4bit(*quantize_4bit(matrix.reshape(1, -1).float(), quant_type="nf4")) for matrix in stack]
+    flat = [dequantize(*quantize_4bit(matrix.reshape(1, -1).float(), quant_type="nf4")) for matrix in stack]
     return torch.stack(flat).view(stack.shape)
 
 
@@ -116,7 +117,7 @@ def dequantize_into(plain: nn.Module, model: nn.Module) -> None:
     """Gives a model without adapters the values of the 4-bit weights of `model`. Rounds the experts itself."""
     for name, module in model.named_modules():
         if hasattr(module, "quant_state"):
-            weight = dequantize_4bit(module.weight.data, module.quant_state)
+            weight = dequantize(module.weight.data, module.quant_state)
             plain.get_submodule(name.removesuffix(".base_layer")).weight.data = weight
     for name, stack in plain.named_parameters():
         if ".experts." in name and stack.ndim == 3:
