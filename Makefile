@@ -47,22 +47,22 @@ quickstart: setup
 	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python examples/quickstart.py
 
 test: setup-dev
-	$(PYTEST) --suite fast $(PARALLEL) $(ARGS)
+	$(PYTEST) -m fast $(PARALLEL) $(ARGS)
 
 test-integration: setup-dev
-	$(PYTEST) --suite integration $(PARALLEL) $(ARGS)
+	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
 
 test-slow: setup-dev
-	$(PYTEST) --suite slow $(PARALLEL) $(ARGS)
+	$(PYTEST) -m slow $(PARALLEL) $(ARGS)
 
 # Two processes, because the first keeps GPU memory that vLLM needs in the second.
 test-gpu: setup-dev
-	$(PYTEST) --suite gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) --suite gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py $(ARGS) && exit $$status
+	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py $(ARGS) && exit $$status
 
 # Needs no GPU, but 10 GB of disk for the GPU packages. To run the fast tests with them: make test VENV=.venv-cuda DEVICE=gpu
 test-cuda-build:
 	$(MAKE) setup-dev VENV=$(CUDA_VENV) DEVICE=gpu
-	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest --suite cuda_build tests/cuda_build $(ARGS)
+	env -u PYTHONDONTWRITEBYTECODE $(CUDA_VENV)/bin/python -m pytest -m cuda_build tests/cuda_build $(ARGS)
 
 # Each Ray is installed in its own folder, which PYTHONPATH puts ahead of the locked version.
 RAY_TESTS := tests/test_ray_versions.py \

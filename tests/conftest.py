@@ -49,7 +49,7 @@ _VISIBLE_GPUS = "RAYLM_TEST_VISIBLE_GPUS"
 def pytest_configure(config: pytest.Config) -> None:
     """Sets the variables that do not apply to benchmarks, which import this file."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
-    if config.getoption("--suite") == "fast":  # the same results with any number of GPUs
+    if config.option.markexpr == "fast":  # the same results with any number of GPUs
         os.environ.setdefault(_VISIBLE_GPUS, os.environ.get("CUDA_VISIBLE_DEVICES", "all"))
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     # A precision of `auto` is then fp32 on every processor, also in workers and engines. Tests of bf16 ask for it.

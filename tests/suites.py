@@ -4,9 +4,12 @@ Most of the time of a test goes into starting Ray, vLLM or Python with PyTorch. 
 an integration test, and the files that use the same cluster or server run one after the other in one process, which
 starts it once. The cost: a test process cannot take over a part of such a group when it has nothing else to do.
 
-Where vLLM is not installed, the plugin also skips the tests that need it.
+Each test gets its suite's marker, so `-m slow` selects one. Without a path or `-m`, pytest runs the
+fast suite. The plugin also skips the tests that need a missing GPU or vLLM.
 """
 
+import functools
+import importlib.metadata
 import os
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
@@ -79,11 +82,11 @@ def skip_without_vllm() -> None:
         pytest.skip(_SKIP_REASON, allow_module_level=True)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=["fast", *MARKED_SUITES], help="run only this suite (default: all tests)")
-
-
+@pytest.hookimpl(tryfirst=True)  # before conftest.py reads the selection
 def pytest_configure(config: pytest.Config) -> None:
+    if not config.option.markexpr and config.args_source is not pytest.Config.ArgsSource.ARGS:
+        config.option.markexpr = "fast"
+    config.addinivalue_line("markers", "fast: added to every test that's in no other suite")
     config.addinivalue_line("markers", "integration: starts Ray, vLLM or PyTorch, or takes seconds")
     config.addinivalue_line("markers", "slow: kills, several hosts, browsers, and long tables")
     config.addinivalue_line("markers", "gpu: needs a CUDA device")
@@ -94,10 +97,20 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"RAYLM_TEST_REQUIRE_VLLM is set, but {_SKIP_REASON}")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Marks a test with its suite, and skips it if this machine can't run that suite. With `-m gpu` or `-m cuda_build`
+    it fails instead, so that these suites can't pass without running."""
+    suite = suite_of(item)
+    item.add_marker(suite)
+    if suite != item.config.option.markexpr and (missing := _find_missing_requirement(suite)):
+        item.add_marker(pytest.mark.skip(f"needs {missing}"))
+
+
 @pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Selects the suite, and sorts its groups so that the longest start first."""
-    if suite := config.getoption("--suite"):
+    """Groups the selected tests, and sorts the groups so that the longest start first."""
+    if (suite := config.option.markexpr) in ("fast", *MARKED_SUITES):
+        # pytest would select only after the grouping, and keep a slow test whose file is marked `integration`.
         config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
         items[:] = [item for item in items if suite_of(item) == suite]
     used: dict[Path, set[str]] = defaultdict(set)
@@ -169,6 +182,17 @@ def _skip_on_missing_vllm() -> Iterator[None]:
         if isinstance(cause, MissingVllmError) or (isinstance(cause, ModuleNotFoundError) and cause.name == "vllm"):
             skip_without_vllm()
         raise
+
+
+@functools.cache
+def _find_missing_requirement(suite: str) -> str:
+    if suite == "gpu":
+        import torch
+
+        return "" if torch.cuda.is_available() else "a GPU"
+    if suite == "cuda_build" and not list(importlib.metadata.distributions(name="vllm")):
+        return "the GPU packages: run `make test-cuda-build`"
+    return ""
 
 
 def _fixtures(item: pytest.Item) -> set[str]:

@@ -71,7 +71,27 @@ def run_pytest(folder: Path, files: dict[str, str], *options: str) -> list[str]:
 def test_each_test_has_one_suite_and_a_group_starts_its_cluster_once(
     tmp_path: Path, suite: str, events: list[str]
 ) -> None:
-    assert run_pytest(tmp_path, SUITES, "--suite", suite) == events
+    assert run_pytest(tmp_path, SUITES, "-m", suite) == events
+
+
+@pytest.mark.parametrize(
+    ("options", "events"),
+    [
+        ([], ["fast"]),
+        (["test_a.py"], ["start", "a", "fast", "stop"]),
+        (["-m", "not integration and not slow"], ["fast"]),
+    ],
+)
+def test_pytest_runs_the_fast_suite_unless_it_gets_a_path_or_markers(
+    tmp_path: Path, options: list[str], events: list[str]
+) -> None:
+    assert run_pytest(tmp_path, SUITES, *options) == events
+
+
+def test_without_a_gpu_its_tests_are_skipped_unless_their_suite_is_selected(tmp_path: Path) -> None:
+    files = {"test_a.py": "import pytest\n@pytest.mark.gpu\ndef test_a(): assert False"}
+    assert "1 skipped" in run_project(tmp_path, files, "test_a.py", CUDA_VISIBLE_DEVICES="").stdout
+    assert "1 failed" in run_project(tmp_path, files, "-m", "gpu", CUDA_VISIBLE_DEVICES="").stdout
 
 
 def test_a_file_with_many_short_tests_starts_before_one_with_a_long_test(tmp_path: Path) -> None:
@@ -111,7 +131,7 @@ VLLM_PROJECT = {
 
 
 def test_without_vllm_only_the_tests_that_need_it_are_skipped(tmp_path: Path) -> None:
-    done = run_project(tmp_path, VLLM_PROJECT, "-p", "hide_vllm", "-rs", "--continue-on-collection-errors")
+    done = run_project(tmp_path, VLLM_PROJECT, ".", "-p", "hide_vllm", "-rs", "--continue-on-collection-errors")
     assert "1 failed, 1 passed, 6 skipped" in done.stdout
     assert "1 error in" in done.stdout
     assert done.stdout.count("SKIPPED") == done.stdout.count("vLLM is not installed. This CPU is too old.")
@@ -119,7 +139,7 @@ def test_without_vllm_only_the_tests_that_need_it_are_skipped(tmp_path: Path) ->
 
 @pytest.mark.needs_vllm
 def test_with_vllm_the_same_errors_are_failures(tmp_path: Path) -> None:
-    done = run_project(tmp_path, VLLM_PROJECT, "--continue-on-collection-errors", RAYLM_TEST_REQUIRE_VLLM="1")
+    done = run_project(tmp_path, VLLM_PROJECT, ".", "--continue-on-collection-errors", RAYLM_TEST_REQUIRE_VLLM="1")
     assert "5 failed, 1 passed" in done.stdout
     assert "3 errors in" in done.stdout
 

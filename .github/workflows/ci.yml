@@ -21,9 +21,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
+      - uses: ./.github/actions/setup
       - run: .ci/run
 
   # A job of its own, because it needs none of the packages of the tests.
@@ -37,4 +35,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+          cache: pip
+          cache-dependency-path: requirements/docs.lock
       - run: make docs

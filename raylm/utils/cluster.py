@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from raylm.errors import ClusterError, ClusterTokenError, first_line
 from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_count
-from raylm.utils.ray_internals import fetch_session_name, has_started_ray, keep_sigterm_handler, list_local_clusters
+from raylm.utils.ray_internals import (
+    fetch_session_name,
+    has_started_ray,
+    ignore_uv_run,
+    keep_sigterm_handler,
+    list_local_clusters,
+)
 from raylm.utils.sockets import shorten_for_socket
 
 if TYPE_CHECKING:
@@ -377,7 +383,12 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
     num_gpus = find_local_gpus()
     for attempt in (1, 2):
         try:
-            with keep_sigterm_handler(), _keep_token_private(), _set_variables({"RAY_TMPDIR": temp_dir}):
+            with (
+                keep_sigterm_handler(),
+                ignore_uv_run(),
+                _keep_token_private(),
+                _set_variables({"RAY_TMPDIR": temp_dir}),
+            ):
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,

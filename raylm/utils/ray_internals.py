@@ -107,6 +107,23 @@ def keep_sigterm_handler() -> Iterator[None]:
         services.ConsolePopen = popen
 
 
+@contextmanager
+def ignore_uv_run() -> Iterator[None]:
+    """Makes `ray.init` give its workers this process's environment, even under `uv run`.
+
+    Ray would upload the working directory and have uv build the environment again, which only helps on other machines.
+    Its switch is an environment variable that's read at import, before we know whether Ray will be local.
+    """
+    from ray._private import ray_constants
+
+    was_enabled = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
+    ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False
+    try:
+        yield
+    finally:
+        ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = was_enabled
+
+
 def read_started_cluster_address() -> str | None:
     """Returns the address that `ray start` has recorded on this machine. No public function reads the record."""
     from ray._private.utils import read_ray_address

@@ -19,7 +19,7 @@ from tests.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.tiny import build_tiny_model
 from tests.training.support import PairRows, Rows, make_config, run_in_process
 
-pytestmark = pytest.mark.gpu  # without a GPU they fail: only `make test-gpu` selects them
+pytestmark = pytest.mark.gpu
 GPU = torch.device("cuda", 0)
 TOLERANCE = {"fp32": 1e-3, "bf16": 3e-2, "fp16": 1e-2}
 """Relative, of the loss of each step: sums run in another order, and bf16 has 8 bits."""

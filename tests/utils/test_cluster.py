@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -142,3 +143,23 @@ def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> No
     with _set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
         assert (os.environ["RAY_TMPDIR"], os.environ["RAYLM_NEW"]) == ("short", "1")
     assert (os.environ["RAY_TMPDIR"], os.environ.get("RAYLM_NEW")) == ("long", None)
+
+
+UV_PROGRAM = """
+import sys
+from raylm.utils.cluster import connect_to_ray
+
+with connect_to_ray(None, num_cpus=1) as ray:
+    assert not ray.get_runtime_context().runtime_env
+    print(ray.get(ray.remote(lambda: sys.prefix).remote()))
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_dir")
+def test_under_uv_run_a_local_ray_uses_the_same_environment(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(UV_PROGRAM)
+    uv = shutil.which("uv", path=Path(sys.executable).parent) or "uv"
+    command = [uv, "run", "--no-project", "--offline", "--python", sys.executable, "program.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.stdout.strip() == sys.prefix, done.stderr
