@@ -6,7 +6,7 @@ completions are recorded, so no time for writing them is counted. Loss (reverse 
 every step, relative to the largest value of the run. Each contender runs in a process of its own, without other
 programs; rounds alternate. The first step of each is not timed. The last line of stdout is one JSON object. TRL is in
 the
-development extra: pip install -e '.[cpu,dev]'
+dev tools: make setup-dev
 
     python benchmarks/distillation_vs_trl.py [--rounds 3] [--steps 4]
 """

@@ -3,7 +3,7 @@
 raylm's worker and TRL's GRPOTrainer train the same small model for ten steps on the same completions and rewards, for
 each objective of OBJECTIVES. The completions are those of the untrained model, so the importance ratio moves away from
 1 and is clipped. Loss and gradient norm are compared at every step, relative to the largest value of the run. The last
-line of stdout is one JSON object. TRL is in the development extra: pip install -e '.[cpu,dev]'
+line of stdout is one JSON object. TRL is in the dev tools: make setup-dev
 
     python benchmarks/grpo_losses.py
 """

@@ -5,7 +5,7 @@ completions each, at most 24 tokens. Both generate and train in fp32. The comple
 rewards, so both train on all of them. They take turns of one step (rounds.py), and the first step is not counted.
 
 The CPU seconds of all processes of a side are compared. The clock would favor raylm, whose Ray keeps running during
-TRL's turn. The last line of stdout is one JSON object. TRL is in the development extra: pip install -e '.[cpu,dev]'
+TRL's turn. The last line of stdout is one JSON object. TRL is in the dev tools: make setup-dev
 
     python benchmarks/grpo_vs_trl.py [--rounds 3]
 """

@@ -24,7 +24,7 @@ def _names(requirements: list[str]) -> set[str]:
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 ALWAYS = _names(PROJECT["dependencies"])
-EXTRAS = {name: _names(texts) for name, texts in PROJECT["optional-dependencies"].items() if name != "dev"}
+EXTRAS = {name: _names(texts) for name, texts in PROJECT["optional-dependencies"].items()}
 
 
 @cache
