@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
+from raylm.engines.versions import NEWER_UNSAFE_ROUTES, import_cli_args
 from raylm.errors import ServingError
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
     from raylm.engines.vllm_types import AsyncLLM, LoRARequest, OpenAIServingModels
 
-_UNSAFE_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep", "/invocations")
+_UNSAFE_ROUTES = ("/scale_elastic_ep", "/is_scaling_elastic_ep", "/invocations", *NEWER_UNSAFE_ROUTES)
 
 
 class HttpServer(Protocol):
@@ -28,25 +29,24 @@ class HttpServer(Protocol):
 
 def make_default_server_args() -> Namespace:
     """Returns the default arguments of `vllm serve`."""
-    from vllm.entrypoints.launchers.cli_args import make_arg_parser
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-    return make_arg_parser(FlexibleArgumentParser()).parse_args([])
+    return import_cli_args().make_arg_parser(FlexibleArgumentParser()).parse_args([])
 
 
 def parse_server_args(argv: Sequence[str]) -> Namespace:
     """Parses and validates arguments of `vllm serve`. Raises ServingError where vLLM's parser would exit."""
-    from vllm.entrypoints.launchers.cli_args import make_arg_parser, validate_parsed_serve_args
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
     def refuse(message: str) -> NoReturn:
         raise ServingError("engine", message, "Use vLLM's argument names in `engine`.")
 
-    parser = make_arg_parser(FlexibleArgumentParser())
+    cli_args = import_cli_args()
+    parser = cli_args.make_arg_parser(FlexibleArgumentParser())
     parser.error = refuse
     server_args = parser.parse_args(argv)
     try:
-        validate_parsed_serve_args(server_args)
+        cli_args.validate_parsed_serve_args(server_args)
     except (TypeError, ValueError, KeyError) as error:
         refuse(str(error))
     return server_args
@@ -72,7 +72,7 @@ async def build_openai_app(engine: "AsyncLLM", server_args: Namespace) -> "FastA
 
 def remove_unsafe_routes(app: "FastAPI") -> None:
     """Removes the routes that change the engine's processes, which Ray Serve manages, and SageMaker's alias for the
-    other routes, which parses its body itself and so would skip the request limits."""
+    other routes, which parses its body itself and so would skip the request limits. versions.py lists more."""
     routes = app.router.routes
     routes[:] = [route for route in routes if getattr(route, "path", "") not in _UNSAFE_ROUTES]
 

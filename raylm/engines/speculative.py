@@ -1,7 +1,7 @@
 """Checks a speculative decoding draft model against the target model, and builds vLLM's arguments.
 
 The draft proposes token ids from its own vocabulary, so each id must mean the same text in both models. If padding or
-added tokens make one vocabulary larger, vLLM drafts only the shared tokens.
+added tokens make one vocabulary larger, vLLM 0.32 drafts only the shared tokens.
 """
 
 import logging
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raylm.config.speculative import SpeculationConfig
+from raylm.engines.versions import supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
 from raylm.models.export.mtp import MTP_KEYS
 from raylm.models.folder import (
@@ -128,7 +129,8 @@ def _vocabularies_differ_in_length(
 ) -> bool:
     """Returns whether the vocabularies differ in length.
 
-    Raises ModelError if an id means one text in the draft's tokenizer and another in the model's.
+    Raises ModelError if an id means one text in the draft's tokenizer and another in the model's, or if vLLM needs
+    equal lengths.
     """
     target_vocab = _read_vocabulary(target)
     draft_vocab = _read_vocabulary(draft)
@@ -147,6 +149,12 @@ def _vocabularies_differ_in_length(
     target_size = _get_text_config(target_config).get("vocab_size")
     if draft_size == target_size:
         return False
+    if not supports_unequal_vocabularies():
+        raise ModelError(
+            _WHERE,
+            f"{name} has {draft_size} token ids and {target} has {target_size}, which this vLLM version can't combine.",
+            "Use a draft with the same vocab_size, speculation.method=ngram, or the packages from `make setup`.",
+        )
     if draft_vocab is None or target_vocab is None:
         raise ModelError(
             _WHERE,

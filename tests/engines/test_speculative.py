@@ -25,6 +25,11 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_tiny_model(tmp_path_factory.mktemp("target") / "target")
 
 
+@pytest.fixture(autouse=True)
+def default_vllm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.engines.versions.version", lambda _: "0.32.0+cpu")
+
+
 def draft(folder: Path, **settings: Any) -> SpeculationConfig:
     build_tiny_model(folder, num_hidden_layers=1, **settings)
     return SpeculationConfig(method="draft_model", model=str(folder))
@@ -50,6 +55,13 @@ def test_a_draft_with_the_same_vocabulary_is_passed_on(tmp_path: Path, target: P
 @pytest.mark.parametrize("rows", [320, 352])
 def test_a_padded_vocabulary_is_drafted_from_where_both_have_tokens(tmp_path: Path, target: Path, rows: int) -> None:
     assert settings_of(draft(tmp_path / "d", vocab_size=rows), target)["use_heterogeneous_vocab"] is True
+
+
+def test_vllm_0_36_needs_equal_vocabulary_sizes(tmp_path: Path, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.engines.versions.version", lambda _: "0.36.0")
+    assert "use_heterogeneous_vocab" not in settings_of(draft(tmp_path / "equal"), target)
+    with pytest.raises(ModelError, match=r"has 352 token ids .* same vocab_size"):
+        settings_of(draft(tmp_path / "padded", vocab_size=352), target)
 
 
 def test_vocabularies_of_hub_models_are_compared_too(

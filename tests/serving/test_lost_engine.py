@@ -17,7 +17,7 @@ def test_the_first_request_that_finds_the_engine_dead_ends_the_replica(monkeypat
     ended: list[int] = []
     monkeypatch.setattr("os._exit", ended.append)
     for is_dead in (False, True):
-        engine = SimpleNamespace(errored=is_dead, is_running=not is_dead)
+        engine = SimpleNamespace(errored=is_dead, is_running=not is_dead, should_keep_api_server_alive=False)
         args = SimpleNamespace(log_error_stack=False)
         state = SimpleNamespace(args=args, server=ReplicaProcess(), engine_client=engine)
         request: Any = SimpleNamespace(app=SimpleNamespace(state=state))

@@ -19,7 +19,7 @@ from raylm.config.data import DataConfig
 from raylm.data.templates.reasoning import CompletionReader, ParsedCompletion
 from raylm.data.templates.resolve import load_chat_template
 from raylm.engines.engine_hooks import Generate, get_reasoning_parser, wrap_generate
-from raylm.engines.openai_app import build_openai_app, make_default_server_args
+from raylm.engines.openai_app import build_openai_app, make_default_server_args, remove_unsafe_routes
 from raylm.engines.reasoning_parser import register_reasoning_parser
 from raylm.engines.tool_parsers import detect_tool_parser
 from raylm.engines.vllm_engine import copy_as_final_only
@@ -329,6 +329,7 @@ async def start_agent_server(engine: "AsyncLLM", tokenizer: "PreTrainedTokenizer
     engine_parser = get_reasoning_parser(engine)
     settings.structured_outputs_config.reasoning_parser = engine_parser or register_reasoning_parser(_get_completion)
     app = await build_openai_app(engine, settings)
+    remove_unsafe_routes(app)
     record_calls(engine)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
     agent_server = AgentServer(app, listener.getsockname()[1])

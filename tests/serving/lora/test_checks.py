@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 
 from raylm.cli import main
 from raylm.config.serving import ServeArgs
+from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.export.probe import Probe
 from raylm.models.lora.files import round_up_lora_rank
@@ -142,7 +143,10 @@ def test_the_classes_without_lora_are_those_of_vllm() -> None:
     folder = Path(spec.origin).parent / "model_executor" / "models"
     rows = re.findall(r'"(\w+)":\s*\(\s*"([\w.]+)"', (folder / "registry.py").read_text())
     modules = {module for name, module in rows if name.startswith(_WITHOUT_LORA)}
-    assert len(modules) >= len(_WITHOUT_LORA)
+    dropped = {"Dbrx"} if has_vllm_0_36() else set()
+    assert len(modules) >= len(set(_WITHOUT_LORA) - dropped)
+    if has_vllm_0_36():  # it has moved some to its generic backend, where raylm still refuses adapters
+        modules.remove("transformers")
     assert [name for name in sorted(modules) if "SupportsLoRA" in (folder / f"{name}.py").read_text()] == []
 
 

@@ -21,6 +21,7 @@ from starlette.testclient import TestClient
 
 from raylm.engines.openai_app import remove_unsafe_routes
 from raylm.engines.request_parsing import count_pixels, list_tokenizer_arguments
+from raylm.engines.versions import has_vllm_0_36
 from raylm.serving.request_validation import add_request_validation
 from tests.serving.middleware.test_vllm_routes import MESSAGES, vllm_app
 
@@ -29,7 +30,13 @@ CHAT = "/v1/chat/completions"
 HELLO: Body = {"messages": MESSAGES, "max_tokens": 1}
 PART = {"content": [{"type": "text", "text": "a"}]}
 REACHED_ROUTE = 299
-REVIEWED = Path(__file__).with_name("reviewed_requests.txt")
+REVIEWED = Path(__file__).with_name("reviewed_requests_0_36.txt" if has_vllm_0_36() else "reviewed_requests.txt")
+
+
+@pytest.fixture(autouse=True)
+def lift_vllms_batch_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """vLLM 0.36 would otherwise refuse large batches before raylm's checks see them."""
+    monkeypatch.setenv("VLLM_MAX_COMPLETION_PROMPTS", "10000")
 
 
 @pytest.fixture(scope="module")
@@ -143,6 +150,9 @@ def test_completions_are_counted_after_parsing(app: FastAPI, n: object) -> None:
     ],
 )
 def test_every_kind_of_batch_is_limited(app: FastAPI, path: str, body: Body, field: str, entry: object) -> None:
+    if has_vllm_0_36() and path == f"{CHAT}/batch":  # vLLM's own limit is lower
+        assert_refused(post(app, path, {**body, field: [entry] * 1025}), "at most 1024")
+        return
     assert_refused(post(app, path, {**body, field: [entry] * 2049}), f"{field} has 2049 entries")
     assert post(app, path, {**body, field: [entry] * 2048}).is_success
 
@@ -160,6 +170,9 @@ def test_every_kind_of_batch_is_limited(app: FastAPI, path: str, body: Body, fie
 def test_a_large_field_is_not_multiplied(
     app: FastAPI, path: str, body: Body, field: str, make_value: Callable[[int], object]
 ) -> None:
+    if has_vllm_0_36() and field == "stop_token_ids":  # vLLM's own limit is lower
+        assert_refused(post(app, path, {**body, field: make_value(129)}), "at most 128")
+        return
     assert_refused(post(app, path, {**body, field: make_value(10_000)}), f"{field} is repeated")
     assert post(app, path, {**body, field: make_value(1000)}).is_success
 

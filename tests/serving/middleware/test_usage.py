@@ -11,6 +11,7 @@ import pytest
 from fastapi import FastAPI, Request
 
 from raylm.config.serving import LimitsConfig
+from raylm.engines.versions import has_vllm_0_36
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.asgi import KEY_NAME
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
@@ -23,7 +24,8 @@ class Engine:
     def __init__(self, tokenizer: Any) -> None:
         from vllm.v1.engine.output_processor import OutputProcessor
 
-        self.output_processor = OutputProcessor(tokenizer, log_stats=False)
+        options = {"collect_stats" if has_vllm_0_36() else "log_stats": False}
+        self.output_processor = OutputProcessor(tokenizer, **options)
         self.aborted: list[str] = []
 
     async def abort(self, ids: list[str], *, internal: bool) -> None:

@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from raylm.config.serving import LimitsConfig, ServeArgs
+from raylm.engines.versions import NEWER_UNSAFE_ROUTES, has_vllm_0_36
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.sharing import SERVER_ROUTES
@@ -54,15 +55,20 @@ def ask_renderer(model: Path, test: WithClient, *, limits: LimitsConfig | None =
 
 
 def test_no_client_changes_the_engines_processes(served_model_dir: Path) -> None:
+    from vllm import EngineArgs
+
     from raylm.engines.openai_app import remove_unsafe_routes
 
-    app, _ = vllm_app(served_model_dir, tasks=("generate",))
+    model_config = EngineArgs(model=str(served_model_dir)).create_model_config()
+    model_config.enable_sleep_mode = True  # adds routes in vLLM 0.36
+    app, _ = vllm_app(served_model_dir, tasks=("generate",), model_config=model_config)
     before = {route.path for route in app.routes}
     remove_unsafe_routes(app)
     assert before - {route.path for route in app.routes} == {
         "/scale_elastic_ep",
         "/is_scaling_elastic_ep",
         "/invocations",
+        *(NEWER_UNSAFE_ROUTES if has_vllm_0_36() else ()),
     }
     assert {route.path.split("/")[1] for route in app.routes} - SERVER_ROUTES == set()  # no application may hide one
 
