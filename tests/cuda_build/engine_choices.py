@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.cuda_build.pretended_driver import pretend_driver
+from tests.cuda_build.pretended_driver import pretend_driver, pretend_toolkit
 from tests.real_sizes import CONFIGS
 from tests.tiny import build_tokenizer
 
@@ -95,6 +95,7 @@ def describe(make_engine_args: Callable[[], Any]) -> dict[str, Any]:
     from vllm.config import set_current_vllm_config
     from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import _resolve_gdn_prefill_backend
     from vllm.utils.deep_gemm import is_deep_gemm_supported
+    from vllm.utils.flashinfer import has_flashinfer
     from vllm.v1.attention.selector import get_attn_backend
     from vllm.v1.sample.ops.topk_topp_sampler import flashinfer_sampler_supported
 
@@ -102,6 +103,7 @@ def describe(make_engine_args: Callable[[], Any]) -> dict[str, Any]:
     with set_current_vllm_config(config):
         attention = get_attn_backend(model.get_head_size(), model.dtype, config.cache_config.cache_dtype).get_name()
     is_deep_gemm_supported.cache_clear()
+    has_flashinfer.cache_clear()
     uses_nvcc = {
         "sampler": flashinfer_sampler_supported(),
         "attention": "FLASHINFER" in attention,
@@ -131,6 +133,7 @@ def main() -> None:
     vllm.model_executor.models.registry._run_in_subprocess = lambda function: function()  # that one would see no GPU
     llama, qwen = (write_model(name, root) for name in MODELS)
     own = {"max_model_len": 4096, "engine": {"gdn_prefill_backend": "flashinfer", "max_num_seqs": 32}}
+    own_variables = {"VLLM_USE_DEEP_GEMM": "1", "VLLM_USE_FLASHINFER_SAMPLER": "1", "CUDA_HOME": pretend_toolkit(root)}
     engines = {
         "server": partial(serve, llama),
         "server for Qwen 3.5": partial(serve, qwen),
@@ -141,7 +144,7 @@ def main() -> None:
         "generation": partial(generate, llama),
         "colocated rollouts": partial(roll_out, llama, 0.45),
         "rollouts on two GPUs": partial(roll_out, llama, 1.0, **TWO_GPUS),
-        "the user's own": partial(serve, qwen, {"VLLM_USE_DEEP_GEMM": "1", "VLLM_USE_FLASHINFER_SAMPLER": "1"}, **own),
+        "the user's own": partial(serve, qwen, own_variables, **own),
     }
     if "H100" not in gpu:
         del engines["the user's own"]

@@ -47,6 +47,15 @@ def pretend_driver(gpu: str, folder: Path) -> None:
     torch.accelerator.current_device_index = lambda: 0
 
 
+def pretend_toolkit(folder: Path) -> str:
+    """Returns a CUDA_HOME whose nvcc only prints its version. Without one, vLLM 0.36 disables kernels that need it."""
+    nvcc = folder / "toolkit/bin/nvcc"
+    nvcc.parent.mkdir(parents=True)
+    nvcc.write_text("#!/bin/sh\necho 'Cuda compilation tools, release 13.0, V13.0.88'\n")
+    nvcc.chmod(0o755)
+    return str(folder / "toolkit")
+
+
 def _hide_toolkit(folder: Path) -> None:
     os.environ["PATH"] = f"{Path(sys.executable).parent}:/usr/bin:/bin"
     os.environ["CUDA_HOME"] = str(folder / "no-toolkit")

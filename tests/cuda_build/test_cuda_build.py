@@ -1,4 +1,4 @@
-"""The packages of requirements/gpu.lock, without a GPU. Run by `make test-cuda-build`."""
+"""The packages of a gpu.lock, without a GPU. Run by `make test-cuda-build` and `make test-newest`."""
 
 import inspect
 import json
