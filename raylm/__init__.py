@@ -20,6 +20,7 @@ from raylm.errors import (
     ServingError,
     TrainingError,
 )
+from raylm.models.versions import turn_off_hub_kernels
 from raylm.sdk.inference import compare, evaluate, generate, judge, score
 from raylm.sdk.serving import deploy, serve, serve_ui, verify
 from raylm.sdk.training import connect, explain, export, plan, replay, sweep, train
@@ -221,6 +222,7 @@ _CLASSES = {
 }
 """Module -> the classes that are imported from it when they are first used."""
 
+turn_off_hub_kernels()
 # peft imports bitsandbytes. On CPUs, it warns of a missing package that only speeds up 4-bit inference.
 logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
 

@@ -171,6 +171,12 @@ def _mix_qwen_dtypes(tensors: Tensors, config: Settings) -> None:
     config["vision_config"].pop("dtype", None)
 
 
+def _draw_ngram_convolution(tensors: Tensors, config: Settings) -> None:
+    """Qwen 4 MoE's dilated convolution starts as zeros, which would hide a leak between sequences."""
+    (key,) = _select(tensors, r"ple\.conv1d\.weight")
+    tensors[key] = 5 * _draw(*tensors[key].shape)
+
+
 def _set_router_biases(tensors: Tensors, config: Settings) -> None:
     """The biases that select experts are fp32. In GLM 5.2, they are so close that bf16 has only 9 values for them."""
     for key in _select(tensors, "e_score_correction_bias$"):
@@ -248,13 +254,38 @@ FORMS = {
     "deepseek_v3": Form("deepseek_v3", _BIASED_ROUTERS | _LATENT_ATTENTION, (*_GLM_EDITS, _quantize_to_fp8)),
 }
 
+# The indexers pick only 8 keys. A padding token's embedding of zeros would make all of them tie.
+_QWEN_4: Settings = {
+    **_LINEAR_ATTENTION,
+    "hc_lowrank": 8,
+    "indexer_head_dim": 32,
+    "indexer_budget": 8,
+    "pad_token_id": None,
+}
+_NGRAMS: Settings = {"ple_layer_ids": [1], "heads_per_ngram": 2, "ngram_vocab_size_base": 50, "split_ngram_parts": 2}
+_MISTRAL_LARGE_4: Settings = {
+    **_LATENT_ATTENTION,
+    "n_routed_experts": 8,
+    "moe_intermediate_size": 32,
+    "index_head_dim": 32,
+    "index_topk": 8,
+    "pad_token_id": None,
+}
+NEWER_FORMS = {
+    "qwen4": Form("qwen4", _QWEN_4, _QWEN_3_5_EDITS, _QWEN_TOWER),
+    "qwen4_moe": Form("qwen4_moe", _QWEN_3_5_MOE | _QWEN_4 | _NGRAMS, (_draw_ngram_convolution,), _QWEN_TOWER),
+    "lfm3": Form("lfm3", {"layer_types": ["conv", "full_attention"]}),
+    "mistral_large4": Form("mistral_large4", _MISTRAL_LARGE_4, (), _GEMMA_TOWER),
+}
+"""Models that only the Transformers of `make setup-newest` has."""
+
 
 def build_published(name: str, folder: Path, **changes: Any) -> Path:
     """Writes the model of `FORMS[name]` into a folder, and returns the folder. changes: to the text model's settings.
 
     Tests that do not change the files use the fixture `published`.
     """
-    form = FORMS[name]
+    form = (FORMS | NEWER_FORMS)[name]
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         _save_with_transformers(form, folder, changes)

@@ -19,6 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import TrainerConfig
 from raylm.errors import ModelError
 from raylm.models.load import build_meta_model
+from raylm.models.versions import checkpoint_blocks
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -56,7 +57,7 @@ def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> Non
     if not config.checkpointing_interval:
         return
     try:
-        model.gradient_checkpointing_enable({"use_reentrant": False}, every_n_layers=config.checkpointing_interval)
+        checkpoint_blocks(model, every_n_layers=config.checkpointing_interval)
     except ValueError as error:
         raise ModelError(model.name_or_path, str(error), "Set training.gradient_checkpointing=false.") from None
     # Only reentrant checkpointing needs gradients of frozen embeddings. They would keep the embeddings on the device,

@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
+from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.dequantize import describe_converted
 from raylm.models.download import fetch_model
@@ -24,6 +25,7 @@ from raylm.models.folder import (
     has_score_head,
     hide_progress_bars,
     is_adapter,
+    read_config_json,
     read_json,
     record_origin,
     resolve_model_folder,
@@ -32,6 +34,7 @@ from raylm.models.generation_config import check_generation_config, repair_gener
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.sizes import list_head_dims
+from raylm.models.versions import make_unknown_type_error
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import (
     find_main_dtype,
@@ -65,7 +68,11 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
         hf_config = AutoConfig.from_pretrained(
             fetch_model(folder, weights=False), revision=config.revision, trust_remote_code=config.trust_remote_code
         )
-    except (OSError, ValueError) as error:
+    except OSError as error:
+        raise _make_load_error(config.path, error) from None
+    except (KeyError, ValueError) as error:
+        if model_type := _find_unknown_type(read_config_json(folder, config.revision)):
+            raise make_unknown_type_error(config.path, model_type) from None
         raise _make_load_error(config.path, error) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
@@ -283,10 +290,12 @@ def _find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]
     if hasattr(model_class, "_supports_sdpa"):  # absent for models with remote code, which verify_model_outputs tests
         if not model_class._supports_sdpa:
             unsupported.add("sdpa")
-        if not model_class._can_set_attn_implementation():  # GPT-J, Falcon, BLOOM
+        if not model_class._can_set_attn_implementation():  # such as BLOOM
             unsupported |= {"segments", "varlen"}
     if getattr(hf_config.get_text_config(), "attn_logit_softcapping", None) is not None:
         unsupported |= {"sdpa", "varlen"}  # they ignore the soft-capping
+    if has_sparse_attention(hf_config):
+        unsupported |= {"segments", *required_attributes}
     return frozenset(unsupported)
 
 
@@ -372,6 +381,16 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     return model
 
 
+def _find_unknown_type(stored: Mapping[str, Any]) -> str | None:
+    """Returns a model type in the content of config.json for which neither Transformers nor the model has code."""
+    from transformers import CONFIG_MAPPING
+
+    if "AutoConfig" in stored.get("auto_map", ()):
+        return None
+    model_types = [part.get("model_type") for part in (stored, stored.get("text_config") or {})]
+    return next((name for name in model_types if name and name not in CONFIG_MAPPING), None)
+
+
 def _make_load_error(path: str, error: Exception) -> ModelError:
     remedy = "Check model.path."
     if "/" not in path:
@@ -400,6 +419,7 @@ def _from_pretrained(
                 revision=model_config.revision,
                 trust_remote_code=model_config.trust_remote_code,
                 use_safetensors=True,
+                use_kernels=False,
                 output_loading_info=True,
                 **options,
             )

@@ -13,6 +13,7 @@ import torch
 from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
+from raylm.models.attention.sparse import find_indexers
 from raylm.models.checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
@@ -51,6 +52,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
         vision_modules = get_vision_modules(model)
         if vision_modules and not config.training.vision_tower:
             vision_modules[0].requires_grad_(False)  # the tower; the projector is trained
+    find_indexers(model).requires_grad_(False)
     if config.training.freeze:
         freeze(model, config.training.freeze)
     if config.objective.spec.row_kind != SUPERVISED:

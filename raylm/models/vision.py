@@ -43,7 +43,7 @@ def find_audio_modules(model: "PreTrainedModel") -> dict[str, nn.Module]:
 
 def build_image_arguments(
     model: "PreTrainedModel", input_ids: Tensor, position_ids: Tensor, seq_lengths: Tensor, images: dict[str, Tensor]
-) -> dict[str, Tensor]:
+) -> dict[str, Tensor | dict[str, Tensor]]:
     """Returns the positions of packed sequences, and the arguments of a vision-language model for their images.
 
     input_ids, position_ids: (1, tokens).
@@ -53,7 +53,11 @@ def build_image_arguments(
         return {"position_ids": position_ids}
     is_image = input_ids == model.config.image_token_id
     if model.config.model_type == "gemma3":
-        return {"position_ids": position_ids, "token_type_ids": is_image.long(), **images}
+        return {
+            "position_ids": position_ids,
+            "attention_mask": _build_gemma_masks(model, is_image[0], position_ids[0]),
+            **images,
+        }
     if not hasattr(model.base_model, "get_rope_index"):
         return {"position_ids": position_ids, **images}
     # Qwen's positions of image tokens have a row and a column. They are computed as if all sequences were one, and then
@@ -64,6 +68,22 @@ def build_image_arguments(
     lengths = seq_lengths.to(axes.device)
     starts = axes[..., lengths.cumsum(0) - lengths].repeat_interleave(lengths, dim=-1)
     return {"position_ids": torch.cat([position_ids[None], axes - starts]), **images}
+
+
+def _build_gemma_masks(model: "PreTrainedModel", is_image: Tensor, positions: Tensor) -> dict[str, Tensor]:
+    """Returns each layer type's mask, (1, 1, tokens, tokens): causal within a sequence, and bidirectional within an
+    image. The sliding mask of Transformers 5.27 would put the first sequence's images into all packed sequences."""
+    config = model.config.get_text_config()
+    indices = torch.arange(len(positions), device=positions.device)
+    queries = indices[:, None]
+    image_numbers = (~is_image).cumsum(0)
+    in_same_image = is_image & is_image[:, None] & (image_numbers == image_numbers[:, None])
+    is_visible = in_same_image | (indices <= queries) & (indices >= queries - positions[:, None])
+    in_window = indices > queries - config.sliding_window
+    masks = {"full_attention": is_visible, "sliding_attention": is_visible & in_window}
+    if config._attn_implementation == "eager":  # it adds the mask to the scores
+        masks = {name: torch.where(mask, 0.0, -torch.inf) for name, mask in masks.items()}
+    return {name: mask[None, None] for name, mask in masks.items()}
 
 
 def select_image_attention(model: "PreTrainedModel", *, has_images: bool) -> None:

@@ -6,7 +6,6 @@ layers in a micro-batch. The tradeoff is a stricter loss, because each sequence 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
@@ -15,33 +14,26 @@ from raylm.data.batching.batch import PackedBatch
 from raylm.data.schema import IGNORE_INDEX
 from raylm.errors import ConfigError
 from raylm.models.experts.routers import RouterCall, find_routers
+from raylm.models.versions import split_router_output
 from raylm.utils.device import copy_to_device
 
 BALANCING_METRIC = "router_aux_loss"
 """Metric name for the unscaled loss."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _OutputLayout:
-    """Where the output of a router has the scores of all experts and the indices of the chosen ones."""
-
-    scores: int = 0
-    indices: int = 2
-    has_probabilities: bool = False
-    """False: the scores are logits."""
-
-
+_RETURNS_PROBABILITIES = "Gemma4TextRouter"
+"""The other routers return logits."""
 _SOFTMAX_ROUTERS = {
-    "Gemma4TextRouter": _OutputLayout(has_probabilities=True),
-    "GptOssTopKRouter": _OutputLayout(),
-    "GraniteMoeHybridTopKRouter": _OutputLayout(scores=2, indices=0),
-    "GraniteMoeTopKRouter": _OutputLayout(scores=2, indices=0),
-    "MixtralTopKRouter": _OutputLayout(),
-    "OlmoeTopKRouter": _OutputLayout(),
-    "Qwen2MoeTopKRouter": _OutputLayout(),
-    "Qwen3MoeTopKRouter": _OutputLayout(),
-    "Qwen3NextTopKRouter": _OutputLayout(),
-    "Qwen3_5MoeTopKRouter": _OutputLayout(),
+    _RETURNS_PROBABILITIES,
+    "GptOssTopKRouter",
+    "GraniteMoeHybridTopKRouter",
+    "GraniteMoeTopKRouter",
+    "MixtralTopKRouter",
+    "OlmoeTopKRouter",
+    "Qwen2MoeTopKRouter",
+    "Qwen3MoeTopKRouter",
+    "Qwen3NextTopKRouter",
+    "Qwen3_5MoeTopKRouter",
 }
 """Classes of the routers that choose by a softmax alone. For routers with a sigmoid or with biases for the choice, the
 softmax of the logits is not the probability of an expert."""
@@ -56,7 +48,7 @@ def check_balancing(model: nn.Module, name: str) -> None:
     if not classes:
         problem = f"{name} has no experts, or its routers are not supported."
         raise ConfigError("loss.router_aux_loss_coef", problem, "Remove the setting.")
-    if unsupported := classes - _SOFTMAX_ROUTERS.keys():
+    if unsupported := classes - _SOFTMAX_ROUTERS:
         raise ConfigError(
             "loss.router_aux_loss_coef",
             f"the routers of {name} ({min(unsupported)}) are not supported. The loss needs routers that use a "
@@ -82,10 +74,10 @@ def compute_balancing_loss(calls: Sequence[RouterCall], batch: PackedBatch) -> T
 
     layer_losses = []
     for call in calls:
-        layout = _SOFTMAX_ROUTERS[type(call.router).__name__]
-        scores = call.output[layout.scores].float()
-        probabilities = scores if layout.has_probabilities else scores.softmax(-1)
-        is_chosen = torch.zeros_like(probabilities).scatter_(1, call.output[layout.indices], 1.0)
+        scores, indices = split_router_output(call.output)
+        has_probabilities = type(call.router).__name__ == _RETURNS_PROBABILITIES
+        probabilities = scores.float() if has_probabilities else scores.float().softmax(-1)
+        is_chosen = torch.zeros_like(probabilities).scatter_(1, indices, 1.0)
         num_experts = probabilities.shape[1]
         layer_losses.append(num_experts * (average_by_sequence(is_chosen) * average_by_sequence(probabilities)).sum(1))
     token_losses = torch.stack(layer_losses).mean(0).index_select(0, sequence_indices)

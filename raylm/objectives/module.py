@@ -18,7 +18,8 @@ from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_arguments, register_segments
 from raylm.models.attention.prefixes import TreeLayout
-from raylm.models.attention.state_space import find_mixers, prepare_mixers, set_boundaries, supports_packing
+from raylm.models.attention.sparse import build_sparse_arguments, has_sparse_attention
+from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart, prepare_mixers, set_boundaries
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.experts.routers import ExpertChoices, prepare_routers, record_calls
 from raylm.models.flops import count_step_flops, list_matrices
@@ -180,6 +181,8 @@ class LossModule(nn.Module):
             self._expert_choices.set_tokens(ids, positions)
         arguments = build_image_arguments(model, ids, positions, lengths, batch.images)
         arguments |= build_packed_arguments(lengths, attention, ids.device, batch.group)
+        if has_sparse_attention(model.config):
+            arguments |= build_sparse_arguments(lengths, ids.device)
         output = _get_decoder(model)(input_ids=ids, use_cache=False, **arguments, **tree_arguments)
         scale = get_logit_scale(model)
         states = output.last_hidden_state[0]
@@ -257,9 +260,6 @@ def verify_model_outputs(
     """
     model = unwrap_model(module.model)
     mixers = find_mixers(model.get_decoder())
-    unknown = [type(mixer).__name__ for mixer in mixers if not supports_packing(mixer)]
-    if packing and unknown:  # the comparison below can miss a leak through a recurrent state in bf16
-        raise ModelError(name, f"has layers ({unknown[0]}) that can't keep packed sequences apart.", remedy)
     device = next(module.parameters()).device
     rng = np.random.default_rng(0)
     text_config = model.config.get_text_config()
@@ -273,6 +273,9 @@ def verify_model_outputs(
     working_fallbacks = []
     with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
+        unknown = [type(mixer).__name__ for mixer in mixers if not has_kept_sequences_apart(mixer)]
+        if packing and unknown:  # the comparison below can miss a leak through a recurrent state in bf16
+            raise ModelError(name, f"has layers ({unknown[0]}) that can't keep packed sequences apart.", remedy)
         text_config._attn_implementation = "eager"
         with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
             expected = torch.cat([_compute_probe_states(module, [ids], device) for ids in sequences])
@@ -309,7 +312,7 @@ def verify_model_outputs(
 def list_attention_fallbacks(model: "PreTrainedModel") -> list[str]:
     """Returns the attention implementations that need no mask or build their own, fastest first."""
     accepts_functions = getattr(model, "_can_set_attn_implementation", lambda: False)()
-    if accepts_functions:
+    if accepts_functions and not has_sparse_attention(model.config):
         return [register_segments(), "eager"]
     return ["eager"]
 

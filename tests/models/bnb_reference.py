@@ -17,14 +17,14 @@ def dequantize(packed: Tensor, state: Any) -> Tensor:
 
 
 def dequantize_model(model: Any) -> Any:
-    """Replaces a model's 4-bit layers with ordinary linear layers, and returns the model."""
+    """Replaces a model's 4-bit layers with ordinary linear layers, and returns the model in fp32."""
     for name, layer in list(model.named_modules()):
         if hasattr(layer, "quant_state"):
             linear = nn.Linear(layer.in_features, layer.out_features, bias=False)
             linear.weight.data = dequantize(layer.weight.data, layer.weight.quant_state)
             linear.bias = layer.bias
             model.set_submodule(name, linear)
-    return model
+    return nn.Module.float(model)  # Transformers refuses to convert a model that it loaded as quantized
 
 
 def _look_up(codes: Tensor, state: Any, scales: Tensor) -> Tensor:

@@ -314,7 +314,7 @@ def _check_docs(family: str, line: str, *, write: bool) -> None:
 REFUSED = {
     "llama4_text": (
         {"attention_chunk_size": 8, "intermediate_size_mlp": 48, **EXPERTS},
-        r"attends across the boundaries of packed sequences.*Set data\.packing=false",
+        r"attends across the boundaries of packed sequences",  # with Transformers 5.27, eager attention works
     ),
     "stablelm": ({}, r"attends across the boundaries of packed sequences.*Set model\.attention=eager"),
     "bloom": ({}, r"attends across the boundaries of packed sequences.*Set data\.packing=false"),
@@ -325,17 +325,17 @@ REFUSED = {
 def test_other_families_are_refused_with_a_setting_that_works(family: str) -> None:
     settings, message = REFUSED[family]
     module = LossModule(_model(family, settings)).eval()
-    with pytest.raises(ModelError, match=message):
+    with pytest.raises(ModelError, match=message) as refusal:
         verify_model_outputs(module, family, packing=True)
-    if "attention=eager" in message:
+    if "attention=eager" in refusal.value.remedy:
         module.model.config._attn_implementation = "eager"
         verify_model_outputs(module, family, packing=True)
 
 
-@pytest.mark.parametrize(("family", "chosen"), [("gptj", "eager"), ("llama", SEGMENTS)])
+@pytest.mark.parametrize(("family", "chosen"), [("gpt_neox_japanese", "eager"), ("llama", SEGMENTS)])
 def test_auto_chooses_an_implementation_that_the_model_runs_with(family: str, chosen: str, tmp_path: Path) -> None:
-    """GPT-J does not support other attention functions."""
-    AutoModelForCausalLM.from_config(_config(family, {"rotary_dim": 8})).save_pretrained(tmp_path)
+    """The first does not support other attention functions."""
+    AutoModelForCausalLM.from_config(_config(family, {})).save_pretrained(tmp_path)
     model = load_model(ModelConfig(path=str(tmp_path)), CPU)
     assert model.config._attn_implementation == chosen
     verify_model_outputs(LossModule(model), family, packing=True)

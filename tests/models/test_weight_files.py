@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, Glm4MoePreTrainedModel
 
 import raylm
 from raylm.config.shared import ModelConfig
@@ -14,6 +14,10 @@ from tests.gentle import build_bf16_model, train_and_export
 from tests.published import build_published, compare_with_base, read_tensors, store_as
 from tests.tiny import build_tokenizer
 from tests.training.support import CPU
+
+FP32_IN_ROUTERS = {"e_score_correction_bias"}
+if "gate.weight" in Glm4MoePreTrainedModel._keep_in_fp32_modules_strict:  # in Transformers 5.27
+    FP32_IN_ROUTERS.add("weight")
 
 
 def build_glm(folder: Path) -> Path:
@@ -49,7 +53,7 @@ def test_loading_and_writing_round_no_tensor(dtype: torch.dtype, tmp_path: Path)
             "norm.weight",
             "layers.0.self_attn.q_proj.weight",
             "layers.1.mlp.experts.gate_up_proj",
-            "layers.1.mlp.gate.e_score_correction_bias",
+            *(f"layers.1.mlp.gate.{name}" for name in FP32_IN_ROUTERS),
         }
     export_model(model, build_tokenizer(), tmp_path / "out", dtype=torch.bfloat16, end_tokens=[])
     assert compare_with_base(base, tmp_path / "out") == {}
@@ -71,4 +75,4 @@ def test_a_bf16_export_of_an_fp32_model_keeps_the_biases_of_routers(tmp_path: Pa
     export_model(model, build_tokenizer(), tmp_path / "out", dtype=torch.bfloat16, end_tokens=[])
     in_fp32 = {key for key, tensor in read_tensors(tmp_path / "out").items() if tensor.dtype == torch.float32}
     copied = {key for key in read_tensors(tmp_path / "base") if key.startswith("model.layers.2.")}
-    assert in_fp32 == {"model.layers.1.mlp.gate.e_score_correction_bias", *copied}
+    assert in_fp32 == {f"model.layers.1.mlp.gate.{name}" for name in FP32_IN_ROUTERS} | copied

@@ -121,7 +121,7 @@ def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_pat
         check("policy", build_family(tmp_path / "bloom", "bloom"), "model.attention=segments")
 
 
-@pytest.mark.parametrize("family", ["falcon", "bloom"])
+@pytest.mark.parametrize("family", ["mpt", "bloom"])
 def test_a_teacher_that_reads_other_sequences_needs_rows_without_packing(
     tiny_model_dir: Path, tmp_path: Path, family: str
 ) -> None:
@@ -140,7 +140,7 @@ def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) 
 
 
 def test_the_completions_of_a_pair_share_a_micro_batch_also_without_packing(tmp_path: Path) -> None:
-    model = build_family(tmp_path / "falcon", "falcon")
+    model = build_family(tmp_path / "bloom", "bloom")
     config = make_config(model, tmp_path / "run", "objective.name=simpo", "data.packing=false")
     with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):
         run_in_process(config, PairRows())

@@ -23,8 +23,8 @@ from torch.nn.functional import scaled_dot_product_attention
 from raylm.errors import ModelError
 from raylm.models.attention.prefixes import accept_trees, compute_boundaries
 from raylm.models.attention.ulysses import attend_by_heads
-from raylm.models.kernels import find_package_problem
 from raylm.utils.device import raise_recompile_limit
+from raylm.utils.kernels import find_package_problem
 
 SEGMENTS = "raylm_segments"
 VARLEN = "raylm_varlen"

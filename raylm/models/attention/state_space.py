@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from raylm.errors import first_line
+from raylm.models.versions import unwrap_kernel_layer
 from raylm.utils.device import copy_to_device
 
 logger = logging.getLogger(__name__)
@@ -83,7 +84,7 @@ class _Boundaries:
     allows_kernels: bool
 
 
-_boundaries: ContextVar[_Boundaries | None] = ContextVar("boundaries", default=None)
+_running: ContextVar["_PackedMixin | None"] = ContextVar("running_mixer", default=None)
 """Set while a mixer runs on a micro-batch. Not every model passes keyword arguments down to its functions."""
 
 
@@ -92,6 +93,7 @@ class _PackedMixin:
     base class rather than a hook, so copies of the layer have it too."""
 
     boundaries: _Boundaries | None = None
+    has_used_boundaries = False
 
     @torch.compiler.disable
     def forward(self, hidden_states: Tensor, *args: Any, **kwargs: Any) -> Tensor:
@@ -100,12 +102,12 @@ class _PackedMixin:
 
         is_generating = any(isinstance(argument, Cache) for argument in (*args, *kwargs.values()))
         has_same_tokens = self.boundaries and hidden_states.shape[:2] == (1, len(self.boundaries.seq_index))
-        token = _boundaries.set(self.boundaries if has_same_tokens and not is_generating else None)
+        token = _running.set(self if has_same_tokens and not is_generating else None)
         try:
             output: Tensor = super().forward(hidden_states, *args, **kwargs)  # type: ignore[misc]
             return output
         finally:
-            _boundaries.reset(token)
+            _running.reset(token)
 
 
 def find_mixers(model: nn.Module) -> list[nn.Module]:
@@ -113,11 +115,9 @@ def find_mixers(model: nn.Module) -> list[nn.Module]:
     return [module for module in model.modules() if any(isinstance(child, nn.Conv1d) for child in module.children())]
 
 
-def supports_packing(mixer: nn.Module) -> bool:
-    """Returns whether a mixer computes with the functions that this module replaces."""
-    layer_class = _get_layer_class(mixer)
-    code = getattr(inspect.unwrap(layer_class.forward), "__code__", None)
-    return layer_class.__module__.startswith("transformers.models.") and CONVOLUTION in getattr(code, "co_names", ())
+def has_kept_sequences_apart(mixer: nn.Module) -> bool:
+    """Returns whether a mixer that has run on a micro-batch used the functions that this module replaces."""
+    return isinstance(mixer, _PackedMixin) and mixer.has_used_boundaries
 
 
 def prepare_mixers(model: nn.Module) -> list[nn.Module]:
@@ -125,10 +125,14 @@ def prepare_mixers(model: nn.Module) -> list[nn.Module]:
 
     Call `set_boundaries` before each forward pass. An input with a different number of tokens counts as one sequence.
     """
-    mixers = [mixer for mixer in find_mixers(model) if supports_packing(mixer)]
-    for mixer in mixers:
+    mixers = []
+    for mixer in find_mixers(model):
         layer_class = _get_layer_class(mixer)
-        _replace_functions(sys.modules[layer_class.__module__])
+        file = sys.modules[layer_class.__module__]
+        if not (file.__name__.startswith("transformers.models.") and hasattr(file, CONVOLUTION)):
+            continue
+        mixers.append(mixer)
+        _replace_functions(file)
         if not isinstance(mixer, _PackedMixin):
             mixer.__class__ = type(layer_class.__name__, (_PackedMixin, type(mixer)), {})
     return mixers
@@ -162,7 +166,8 @@ def _get_layer_class(mixer: nn.Module) -> type[nn.Module]:
 
 def _replace_functions(file: ModuleType) -> None:
     """Replaces the functions in a model's file. Outside a micro-batch, they compute what they did before."""
-    for name, installed in list(vars(file).items()):
+    for name in vars(file).keys() & {CONVOLUTION, *RECURRENCES, *REFERENCE_ONLY}:
+        installed = unwrap_kernel_layer(getattr(file, name))
         if isinstance(installed, functools.partial):  # already replaced
             continue
         if name == CONVOLUTION:
@@ -170,7 +175,7 @@ def _replace_functions(file: ModuleType) -> None:
         elif name in RECURRENCES:
             scan = functools.partial(_scan, RECURRENCES[name], installed)
             setattr(file, name, functools.update_wrapper(scan, installed))
-        elif name in REFERENCE_ONLY:
+        else:
             setattr(file, name, inspect.unwrap(installed))
 
 
@@ -181,11 +186,13 @@ def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, 
     states: (1, channels, tokens). weight: (channels, width).
     """
     convolve = installed if states.is_cuda else inspect.unwrap(installed)
-    boundaries = _boundaries.get()
-    if boundaries is None:
+    mixer = _running.get()
+    if mixer is None or (boundaries := mixer.boundaries) is None:
         return convolve(states, weight, *args, **kwargs)
+    mixer.has_used_boundaries = True
+    kwargs.pop("seq_idx", None)  # it describes the tokens without the gaps
     _, num_channels, num_tokens = states.shape
-    gap = weight.shape[-1] - 1
+    gap = (weight.shape[-1] - 1) * kwargs.get("dilation", 1)
     positions = torch.arange(num_tokens, device=states.device) + gap * boundaries.seq_index
     zeros = states.new_zeros(1, num_channels, num_tokens + gap * (len(boundaries.lengths) - 1))
     spaced = zeros.index_copy(2, positions, states)
@@ -201,8 +208,8 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     if recurrence.kernel:
         # The reference computes in fp32. Autocast would round its state, and it could no longer check the kernel.
         scan = torch.autocast("cuda" if args[0].is_cuda else "cpu", enabled=False)(inspect.unwrap(installed))
-    boundaries = _boundaries.get()
-    if boundaries is None:
+    mixer = _running.get()
+    if mixer is None or (boundaries := mixer.boundaries) is None:
         return scan(*args, **kwargs)
     if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
         return _call_kernel(getattr(operations, recurrence.kernel), boundaries, *args, **kwargs)

@@ -16,6 +16,7 @@ from torch import nn
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
+from raylm.models.attention.sparse import find_indexers
 from raylm.models.experts.products import find_experts, get_matrix_names
 from raylm.models.sizes import get_experts_per_token
 from raylm.models.structure import get_head
@@ -51,8 +52,8 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
     Raises ModelError if a name in `config` has no effect, or if the model does not support the settings.
     """
     outside = build_audio_pattern(model) if vision_tower else build_non_decoder_pattern(model)
-    head = get_head(model)
-    linear = [name for name, module in model.named_modules() if _is_linear(module) and module is not head]
+    excluded = {get_head(model), *find_indexers(model).modules()}
+    linear = [name for name, module in model.named_modules() if _is_linear(module) and module not in excluded]
     if config.target_modules == "all-linear":
         entries = _exclude_from_default(model, linear, has_expert_adapters=bool(config.expert_rank))
     else:
@@ -144,7 +145,7 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
 
 
 def _is_taken_for_experts(model: "PreTrainedModel", entry: str) -> bool:
-    """Returns whether PEFT would replace an entry of `target_modules` by the parameters of experts or routers."""
+    """Returns whether PEFT would apply an entry of `target_modules` to the parameters of experts or routers."""
     from peft import LoraConfig as PeftLoraConfig
     from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 
@@ -153,7 +154,7 @@ def _is_taken_for_experts(model: "PreTrainedModel", entry: str) -> bool:
         convert_peft_config_for_transformers(probe, model, None)
     except ValueError:  # it wants gate_proj and up_proj together
         return True
-    return entry not in probe.target_modules
+    return bool(probe.target_parameters)
 
 
 def _list_expert_matrices(model: "PreTrainedModel") -> list[str]:

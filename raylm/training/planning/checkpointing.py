@@ -68,7 +68,7 @@ def _has_uncounted_activations(config: TrainConfig, model: "PreTrainedModel") ->
         return True
     if attention == "auto":  # a model that needs eager attention needs it on every device
         attention = select_attention(config.model, model.config, torch.device("cpu"), precision="fp32")
-    return attention == "eager" or config.training.vision_tower or bool(find_mixers(model.get_decoder()))
+    return attention in ("eager", "sdpa") or config.training.vision_tower or bool(find_mixers(model.get_decoder()))
 
 
 def _list_leaner_settings(config: TrainConfig, *, on_gpu: bool) -> list[Setting]:
