@@ -11,7 +11,7 @@ worker, as with `raylm train`, but has no model. So the data are read as fast as
 
 The data repeat one piece, because tokenizing 500M tokens takes half an hour on two cores. They are a folder of hard
 links to one small file, whose tokens are in the cache. All else is as for any data: each file is indexed, and each
-piece is read from the cache, checked, shuffled and packed.
+piece is read from the cache, checked and shuffled.
 
 - Reading: conversations (see tokenizing.py), the default sizes of pieces and windows, and an object store of at most
   half the tokens of the large data. CPU time is that of all threads of the worker. The clock includes waiting for the
@@ -49,11 +49,13 @@ from benchmarks.tokenizing import NUM_CPUS, format_rows, load_chats, load_tokeni
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.batching.passes import PassOptions, plan_passes
 from raylm.data.batching.reader import StepReader
+from raylm.data.tokenization.table import gather_examples
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.utils.cluster import WORKER_ENVIRONMENT, connect_to_ray
 
-GLOBAL_BATCH_SIZE = 16
+GLOBAL_BATCH_SIZE = 360
 BYTES_PER_TOKEN = 4
 """Size of a token id. A window also has masks and a few numbers for each row."""
 SMALL_PASSES = 3
@@ -74,6 +76,7 @@ class CachedPiece:
     cache: Path
     max_seq_len: int
     num_tokens: int
+    num_rows: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +198,7 @@ def cache_piece(file: Path, lines: Sequence[str], model: Path, *, max_seq_len: i
     num_rows = sum(size <= config.piece_bytes for size in accumulate(map(len, lines)))
     file.write_text("".join(lines[:num_rows]))
     _, report = tokenize_files(config.train, config, TokenizerSource(str(model), "benchmark"))
-    return CachedPiece(file, model, cache, max_seq_len, report.tokens)
+    return CachedPiece(file, model, cache, max_seq_len, report.tokens, report.used)
 
 
 @contextmanager
@@ -215,7 +218,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         (folder / "rows").mkdir()
         for number in range(num_copies):
             (folder / f"rows/{number:06d}.jsonl").hardlink_to(piece.file)
-        max_steps = num_copies * piece.num_tokens // (GLOBAL_BATCH_SIZE * piece.max_seq_len)
+        max_steps = num_copies * piece.num_rows // GLOBAL_BATCH_SIZE
         sections = {
             "model": {"path": str(piece.model)},
             "run": {"dir": str(folder / "run")},
@@ -227,10 +230,10 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         prepared = prepare_data(resolved, run.start, folder)
         job = begin_attempt(resolved, run, check_resume(resolved, run), prepared, Resources())
         order = prepared.order
-        fetch = stack.enter_context(run_feeder(job, prepared)) if order.needs_feeder else None
+        fetch = stack.enter_context(run_feeder(job, prepared)) if prepared.needs_feeder else None
         first_window = ray.put((prepared.table, order))
         if fetch:
-            fetch(0, 1)  # in a real run, the feeder starts while the workers load the model
+            fetch(1)  # in a real run, the feeder starts while the workers load the model
 
         def make_step_reader() -> StepReader:
             shared_table, shared_order = ray.get(first_window)
@@ -246,23 +249,25 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
 def read_batches(run: OpenRun) -> ReadingSpeed:
     """Reads all micro-batches of a run."""
     from raylm.data.batching.prefetch import BatchReader
-    from raylm.training.run_length import get_pass_options
 
     reader = BatchReader(run.config.model)
     started = time.perf_counter()
     started_cpu = time.process_time()
-    options = get_pass_options(run.config, shares_prefixes=True, world_size=1)
-    size = run.config.training.micro_batch_size
-    steps = reader.read(run.make_step_reader().iter_steps(), lambda step: step.plan_passes(size, options))
+    options = PassOptions(run.config.training.pass_tokens, shares_prefixes=True)
+    steps = reader.read(
+        run.make_step_reader().iter_steps(), lambda step: plan_passes(gather_examples(step.table, step.rows), options)
+    )
     num_tokens = sum(batch.num_tokens for batches in steps for batch in batches)
     cpu_s = time.process_time() - started_cpu
     return ReadingSpeed(num_tokens / cpu_s, num_tokens / (time.perf_counter() - started), run.count_windows())
 
 
-def measure_reading(piece: CachedPiece, num_tokens: float, *, micro_batch_size: int, passes: int) -> list[ReadingSpeed]:
+def measure_reading(
+    piece: CachedPiece, num_tokens: float, *, micro_batch_tokens: int, passes: int
+) -> list[ReadingSpeed]:
     """Returns the speed of each pass over data with about this many tokens."""
     num_copies = math.ceil(num_tokens / piece.num_tokens)
-    with open_run(piece, num_copies, {"training.micro_batch_size": micro_batch_size}) as run:
+    with open_run(piece, num_copies, {"training.micro_batch_tokens": micro_batch_tokens}) as run:
         speeds = [read_batches(run) for _ in range(passes)]
     print(f"{num_copies * piece.num_tokens:,} tokens:", *speeds, sep="\n  ", flush=True)
     return speeds
@@ -283,15 +288,14 @@ def compare_reading(model: Path, small_tokens: float, large_tokens: float, *, ro
     random.Random(0).shuffle(chats)
     lines = list(format_rows(chats))
     piece = cache_piece(model.with_name("chats.jsonl"), lines, model, max_seq_len=4096)
-    default_piece = cache_piece(piece.file, lines, model, max_seq_len=DataConfig.model_fields["max_seq_len"].default)
     with connect_to_ray(None, num_cpus=NUM_CPUS) as ray:
         store_bytes = ray.cluster_resources()["object_store_memory"]
-        small = measure_reading(piece, small_tokens, micro_batch_size=2, passes=SMALL_PASSES)
+        small = measure_reading(piece, small_tokens, micro_batch_tokens=8192, passes=SMALL_PASSES)
         large = []
         for _ in range(rounds):
-            large += measure_reading(piece, large_tokens, micro_batch_size=2, passes=1)
-            small += measure_reading(piece, small_tokens, micro_batch_size=2, passes=SMALL_PASSES)
-        default = measure_reading(default_piece, small_tokens, micro_batch_size=1, passes=1)
+            large += measure_reading(piece, large_tokens, micro_batch_tokens=8192, passes=1)
+            small += measure_reading(piece, small_tokens, micro_batch_tokens=8192, passes=SMALL_PASSES)
+        default = measure_reading(piece, small_tokens, micro_batch_tokens=1024, passes=1)
         spilled_mib = measure_spilled_mib()
     small_row = summarize_speeds(small)
     large_row = summarize_speeds(large)
@@ -300,9 +304,9 @@ def compare_reading(model: Path, small_tokens: float, large_tokens: float, *, ro
         **{f"speed with large / small data, {unit}": ratio for unit, ratio in ratios.items()},
         "size of Ray's object store / large data": round(store_bytes / (large_tokens * BYTES_PER_TOKEN), 3),
         "spilled to disk, MiB": round(spilled_mib),
-        f"{small_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": small_row,
-        f"{large_tokens / 1e6:g}M tokens, micro-batches of 2 x {piece.max_seq_len}": large_row,
-        f"{small_tokens / 1e6:g}M tokens, micro-batches of 1 x {default_piece.max_seq_len}": summarize_speeds(default),
+        f"{small_tokens / 1e6:g}M tokens, micro-batches of 8192": small_row,
+        f"{large_tokens / 1e6:g}M tokens, micro-batches of 8192": large_row,
+        f"{small_tokens / 1e6:g}M tokens, micro-batches of 1024": summarize_speeds(default),
     }
 
 

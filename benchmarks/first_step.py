@@ -54,7 +54,7 @@ def write_inputs(folder: Path) -> None:
             print(json.dumps({"messages": [question, {"role": "assistant", "content": str(2 * number)}]}), file=file)
     config = {
         "model": {"path": "../model"},
-        "data": {"train": "../rows.jsonl", "max_seq_len": 256, "cache": False, "packing": False},
+        "data": {"train": "../rows.jsonl", "max_seq_len": 256, "cache": False},
         "training": {"method": "lora", "global_batch_size": 2, "max_steps": 1},
         "run": {"dir": "run"},
     }

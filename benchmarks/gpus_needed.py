@@ -14,6 +14,8 @@ from pathlib import Path
 
 GIB = 2**30
 USABLE_GIB = 75
+BATCH_SIZE = 64
+"""Each row fills a pass, so fewer GPUs than this accumulate gradients."""
 SIZES = {  # hidden size, size of the MLP, blocks, heads, vocabulary
     "8B": (4096, 14336, 32, 32, 128256),
     "32B": (5120, 25600, 64, 64, 151936),
@@ -53,7 +55,7 @@ def gpus_needed(folder: Path, method: str) -> str:
     from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
     def config_of(gpus: int) -> TrainConfig:
-        training = {"method": method, "precision": "bf16", "gradient_checkpointing": True, "global_batch_size": 64}
+        training = {"method": method, "precision": "bf16", "gradient_checkpointing": True}
         training["strategy"] = METHODS[method] if gpus > 1 else "single"
         data = {"train": "unused", "max_seq_len": 4096}
         cluster = {"num_workers": gpus}
@@ -72,12 +74,8 @@ def gpus_needed(folder: Path, method: str) -> str:
         return trace_micro_batch(module, **sizes, precision="bf16", **options)
 
     for gpus in (1, 2, 4, 8, 16, 32, 64):
-        peak = (
-            _estimate_memory(
-                config_of(gpus), module, blocks, trace, {}, precision="bf16", on_gpu=True, chosen=True
-            ).peak
-            / GIB
-        )
+        options = {"on_gpu": True, "chosen": True, "accumulated": gpus < BATCH_SIZE}
+        peak = _estimate_memory(config_of(gpus), module, blocks, trace, {}, precision="bf16", **options).peak / GIB
         if peak < USABLE_GIB:
             return f"{gpus} ({peak:.0f})"
     return "more than 64"

@@ -126,6 +126,7 @@ def run_raylm(folder: Path, steps: int) -> None:
         "rollout.engine": {"dtype": "float32"},
         "training.precision": "fp32",
         "training.global_batch_size": PROMPTS,
+        "training.micro_batch_tokens": 512,
         "training.max_steps": steps,
         "optimizer.learning_rate": SLOW_RATE,
         "export.enabled": False,

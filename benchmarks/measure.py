@@ -57,6 +57,7 @@ RUNS = {
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
     "large_models": "",
     "gpus_needed": "",
+    "pass_planning": "",
     "resume": "--steps 1",
     "cluster": "",
     "data_pipeline": "",

@@ -213,11 +213,9 @@ def _work(options: argparse.Namespace) -> None:
             gc.collect()
             base = _held() - held_before
             profiler.start()
-        batches = []
-        for _ in range(config.count_gradient_accumulation_steps()):
-            ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
-            batches.append(collate(ids, [np.ones(len(part), bool) for part in ids]))
-        train_step(strategy, batches, max_grad_norm=1.0, precision=precision, step=step)
+        ids = [rng.integers(0, vocabulary, options.tokens // 4).astype(np.int32) for _ in range(4)]
+        batch = collate(ids, [np.ones(len(part), bool) for part in ids])
+        train_step(strategy, [batch], max_grad_norm=1.0, precision=precision, step=step)
     figures = {"held": held, "peak": _rss_anon() - before, "loaded": loaded}
     if options.allocations:
         profiler.stop()
@@ -278,6 +276,7 @@ def _planned(tree: dict[str, Any], data: Path, *, tokens: int) -> dict[str, int]
     import raylm
 
     overrides = {"data.train": str(data), "data.loss_on": "all", "data.max_seq_len": tokens, "data.cache": False}
+    overrides["training.micro_batch_tokens"] = tokens
     row = raylm.plan(tree, overrides, tokens_per_second=1.0, memory_gib=1024).chosen
     return {"held": row.weights + row.gradients + row.optimizer, "peak": row.peak}
 

@@ -49,7 +49,7 @@ def _settings(folder: Path) -> dict[str, Any]:
         "model.path": str(model),
         "data.train": str(data),
         "data.max_seq_len": 64,
-        "training": {"num_epochs": 200, "max_steps": 400, "global_batch_size": 4, "precision": "fp32"},
+        "training": {"max_steps": 400, "global_batch_size": 4, "micro_batch_tokens": 64, "precision": "fp32"},
         "checkpoint.interval_steps": 5,
         "metrics.report_to": [],
         "export.enabled": False,

@@ -20,7 +20,7 @@ JsonObject = dict[str, object]
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """A dataset of `num_rows` conversations, packed into sequences of `max_seq_len` tokens."""
+    """A dataset of `num_rows` conversations, packed into forward passes of `max_seq_len` tokens."""
 
     generate_row: Callable[[Random], JsonObject]
     num_rows: int

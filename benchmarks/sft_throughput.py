@@ -9,8 +9,9 @@ inference, with its empty thinking block.
 
 Computed tokens are counted for one epoch without running the model, so they hold on any device. Speed is measured on a
 smaller sample, with agent conversations at an eighth of their length. A round is one epoch over the same conversations,
-after a warm-up epoch. Both sides use 8 packed sequences per step, no padding, fused AdamW, no gradient checkpointing
-and all cores. TRL uses SDPA. Each side has its own process, and they take turns (rounds.py).
+after a warm-up epoch. TRL's step is 8 packed sequences, and raylm gets as many conversations per step and the same
+token limit per pass. Both use no padding, fused AdamW, no gradient checkpointing and all cores. TRL uses SDPA. Each
+side has its own process, and they take turns (rounds.py).
 
 The model is a Llama with random weights and a small vocabulary. A real vocabulary would make the output layer most of
 so small a model, and on a CPU only raylm skips that layer for prompts. The last line of stdout is one JSON object.
@@ -42,7 +43,7 @@ from raylm.utils.cores import count_cores
 if TYPE_CHECKING:
     from trl import SFTTrainer
 
-GLOBAL_BATCH_SIZE = 8
+TRL_PASSES_PER_STEP = 8
 LEARNING_RATE = 2e-5
 MODELS = {"tiny": (64, 1), "12m": (512, 4), "1b": (2048, 22)}
 """Hidden size and number of decoder blocks."""
@@ -109,7 +110,7 @@ def save_model(size: str, folder: Path) -> None:
     save_tokenizer(folder)
 
 
-def configure_raylm(setup: Setup) -> dict[str, object]:
+def configure_raylm(setup: Setup, batch_size: int) -> dict[str, object]:
     """Writes the dataset to a file, and returns the run's settings."""
     data = setup.scratch / "train.jsonl"
     data.write_text("".join(f"{json.dumps(row)}\n" for row in setup.workload.generate_rows()))
@@ -117,8 +118,8 @@ def configure_raylm(setup: Setup) -> dict[str, object]:
         "model.path": setup.model,
         "data.train": data,
         "data.max_seq_len": setup.workload.max_seq_len,
-        "data.packing": True,
-        "training.global_batch_size": GLOBAL_BATCH_SIZE,
+        "training.global_batch_size": batch_size,
+        "training.micro_batch_tokens": setup.workload.max_seq_len,
         "training.num_epochs": setup.num_epochs,
         "training.precision": setup.precision,
         "training.gradient_checkpointing": False,
@@ -143,7 +144,7 @@ def build_trl_trainer(setup: Setup) -> "SFTTrainer":
         padding_free=True,
         assistant_only_loss=True,
         per_device_train_batch_size=1,
-        gradient_accumulation_steps=GLOBAL_BATCH_SIZE,
+        gradient_accumulation_steps=TRL_PASSES_PER_STEP,
         num_train_epochs=setup.num_epochs,
         gradient_checkpointing=False,
         bf16=setup.precision == "bf16",
@@ -164,8 +165,10 @@ def count_tokens(model: Path, workload: Workload) -> dict[str, float]:
     """Returns the tokens that each side computes in one epoch."""
     with tempfile.TemporaryDirectory() as scratch:
         setup = Setup(model=model, workload=workload, scratch=Path(scratch))
-        plan = raylm.plan(configure_raylm(setup))
-        trl_tokens = sum(len(row["input_ids"]) for row in build_trl_trainer(setup).train_dataset)
+        packed = build_trl_trainer(setup).train_dataset
+        trl_tokens = sum(len(row["input_ids"]) for row in packed)
+        batch_size = round(workload.num_rows * min(1, TRL_PASSES_PER_STEP / len(packed)))
+        plan = raylm.plan(configure_raylm(setup, batch_size))
     assert not plan.rejected, plan.rejected
     return {
         "computed tokens, raylm": plan.computed_tokens,
@@ -187,7 +190,8 @@ def run_raylm(setup: Setup) -> None:
         def after_step(self, run: raylm.Run, result: raylm.StepResult) -> None:
             clock.add_step(result.seconds, step=result.step, num_steps=run.job.num_steps)
 
-    loaded = load_with_objects(TrainConfig, configure_raylm(setup), {"training.callbacks": [Timer()]})
+    settings = configure_raylm(setup, batch_size=setup.workload.num_rows)
+    loaded = load_with_objects(TrainConfig, settings, {"training.callbacks": [Timer()]})
     run_training(loaded, owns_process=True)
 
 
@@ -202,6 +206,7 @@ def run_trl(setup: Setup) -> None:
     torch.set_num_threads(count_cores())
     clock = EpochClock(setup)
     trainer = build_trl_trainer(setup)
+    assert len(trainer.train_dataset) <= TRL_PASSES_PER_STEP, "the sample must be one step, as it is for raylm"
 
     class Timer(TrainerCallback):
         def on_step_begin(self, *arguments: object, **others: object) -> None:

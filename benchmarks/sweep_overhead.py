@@ -76,8 +76,8 @@ def write_inputs(folder: Path, num_trials: int, num_steps: int) -> None:
     for name, numbers in (("train", range(1000, 1400)), ("eval", range(2000, 2016))):
         rows = [json.dumps({"text": f"question {number} why " * 10}) + "\n" for number in numbers]
         (folder / f"{name}.jsonl").write_text("".join(rows))
-    data = {"train": "../train.jsonl", "eval": "../eval.jsonl", "max_seq_len": 256, "cache": False, "packing": False}
-    training = {"method": "full", "precision": "fp32", "global_batch_size": 4, "micro_batch_size": 4}
+    data = {"train": "../train.jsonl", "eval": "../eval.jsonl", "max_seq_len": 256, "cache": False}
+    training = {"method": "full", "precision": "fp32", "global_batch_size": 4}
     sweep = {
         "base": {"model.path": "../model", "data": data, "training": {**training, "max_steps": num_steps}},
         "dir": "sweep",

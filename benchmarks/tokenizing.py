@@ -1,16 +1,17 @@
 """Compares the speed of raylm's tokenizing with the tokenizer alone and with `datasets.map`.
 
-    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 34000] [--rounds 3]
+    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 120000] [--rounds 3]
 
 All three tokenize the same conversations with the same ChatML template and byte-level tokenizer:
 - `encode_batch_fast` on rendered texts, the upper limit, because it does no parsing, rendering or masks
-- `datasets.map` with `apply_chat_template` and two processes, without the time of their start
+- `datasets.map` with `apply_chat_template` and two processes
 - raylm on a Ray with two CPUs: it indexes the file, tokenizes its pieces, and writes them to an empty cache
 
 raylm tokenizes the file twice in each round, on a new Ray. The first pass includes the start of Ray and of its workers.
-The second pass finds the workers running, and is compared with the others. The three take turns (rounds.py). If
-RAYLM_SHARED is set, it contains the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they
-are generated. The last line of stdout is one JSON object.
+The second pass finds the workers running, and is compared with the others. From it and from `datasets.map`, the time
+for eight conversations is subtracted, which is their setup. The three take turns (rounds.py). If RAYLM_SHARED is set,
+it contains the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they are generated. The
+last line of stdout is one JSON object.
 """
 
 import argparse
@@ -198,13 +199,16 @@ def measure_raylm(file: Path, tokenizer_folder: Path) -> tuple[float, float]:
         num_tokens = tokenize_with_raylm(file, tokenizer_folder)
         repeated = time.perf_counter()
         tokenize_with_raylm(file, tokenizer_folder)
-        return num_tokens / (repeated - started), num_tokens / (time.perf_counter() - repeated)
+        ended = time.perf_counter()
+        tokenize_with_raylm(file.with_stem("few"), tokenizer_folder)
+        setup_s = time.perf_counter() - ended
+        return num_tokens / (repeated - started), num_tokens / (ended - repeated - setup_s)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokenizer")
-    parser.add_argument("--rows", type=int, default=34_000)
+    parser.add_argument("--rows", type=int, default=120_000)
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     options = parser.parse_args()
     chats = list(islice(cycle(load_chats()), options.rows))
@@ -213,6 +217,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         file = Path(scratch) / "chats.jsonl"
         file.write_text("".join(format_rows(chats)))
+        file.with_stem("few").write_text("".join(format_rows(chats[:8])))
         tokenizer_folder = Path(scratch) / "tokenizer"
         tokenizer.save_pretrained(tokenizer_folder)
         gc.freeze()  # else each garbage collection would visit all conversations

@@ -42,8 +42,8 @@ def train() -> None:
         dataset = ray.data.from_items(conversations, override_num_blocks=1)
         config = {
             "model": {"path": BASE},
-            "data": {"train": dataset, "max_seq_len": 512},
-            "training": {"num_epochs": 1, "global_batch_size": 1},
+            "data": {"train": dataset},
+            "training": {"num_epochs": 1, "global_batch_size": 9},
             "optimizer": {"learning_rate": 1e-4},
             "schedule": {"name": "linear", "warmup_steps": 2},
             "run": {"dir": RUN_DIR, "overwrite": True},

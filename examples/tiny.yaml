@@ -9,7 +9,7 @@ run:
   dir: runs/tiny
 training:
   method: lora
-  global_batch_size: 1
+  global_batch_size: 5
   max_steps: 4
 lora:
   rank: 8

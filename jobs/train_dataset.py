@@ -26,7 +26,7 @@ if __name__ == "__main__":
         chats = ray.data.read_csv(tickets_csv).map(to_chat)
         config = {
             "model": {"path": "HuggingFaceTB/SmolLM2-135M-Instruct"},
-            "data": {"train": chats, "eval_ratio": 0.1, "max_seq_len": 256},
+            "data": {"train": chats, "eval_ratio": 0.1},
             "training": {"strategy": "deepspeed", "num_epochs": 1, "resume": "auto"},
             "deepspeed": {"stage": 3},
             "cluster": {"num_workers": 2},

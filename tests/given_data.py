@@ -28,14 +28,14 @@ def build_table(rows: Iterable[dict[str, object]] = ()) -> TokenTable:
 @dataclass(slots=True)
 class GivenData(WorkerData):
     first_window: TokenTable = field(default_factory=build_table)
-    order: BatchOrder = field(default_factory=lambda: BatchOrder((), 1, 0, ()))
+    order: BatchOrder = field(default_factory=lambda: BatchOrder(1, 0, ()))
     evaluation_batches: Callable[[], Iterable[PackedBatch]] | None = None
     on_read: Callable[[int], None] = lambda step: None
     rollouts: Callable[[], object] | None = None
 
     def __post_init__(self) -> None:
         if self.evaluation_batches:
-            self.evaluation = (self.first_window, self.order)
+            self.evaluation = self.first_window
 
     def read_training(self, run: Run) -> Iterable[list[PackedBatch]]:
         for batches in WorkerData.read_training(self, run):

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import numpy as np
 import torch
 
 from raylm.config.train import TrainConfig
@@ -120,12 +119,13 @@ def train_rank(
     is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
+    from raylm.training.auto_steps import choose_steps
     from raylm.training.job import WorkerJob
     from raylm.training.launch.export_task import export_trained_model
-    from raylm.training.run_length import plan_evaluation
     from raylm.training.worker.data import WorkerData
     from raylm.training.worker.main import train_worker
 
+    config = choose_steps(config, rows.to_table())
     plan = make_plan(config, rows)
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
@@ -133,7 +133,7 @@ def train_rank(
     assert job.read_start_step() == start
     data = WorkerData(rows.to_table(), plan)
     if config.data.eval:
-        data.evaluation = (data.first_window, plan_evaluation(config, rows.lengths, np.zeros(len(rows.lengths))))
+        data.evaluation = data.first_window
     result = train_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
     if rank == 0:
         export_trained_model(job, result)

@@ -95,15 +95,19 @@ def write_config(name: str, folder: Path) -> Path:
 
 
 def plan_memory(config: TrainConfig) -> Memory:
-    """Returns the memory of a GPU for a full packed sequence in bf16, in which every token has a label."""
+    """Returns the memory of a GPU for the largest possible pass in bf16, in which every token has a label."""
     module, _ = build_meta_module(config, "bf16")
-    tokens = config.micro_batch_tokens
+    training = config.training
+    group_size = training.sequence_parallel_size
+    tokens = max(training.pass_tokens, config.sequences_per_example * config.max_seq_len) // group_size
+    num_groups = config.cluster.max_workers // group_size
     (memory,) = estimate_memory_by_strategy(
         module,
         config,
         tokens=tokens,
         loss_tokens=tokens,
         sequences=1,
+        accumulated=training.global_batch_size == "auto" or training.global_batch_size > num_groups,
         precision="bf16",
         on_gpu=True,
         limit_bytes=0,

@@ -12,8 +12,8 @@ base:
   training:
     method: full
     num_epochs: 1
-    global_batch_size: 16
-    micro_batch_size: 4
+    global_batch_size: 100
+    micro_batch_tokens: 2048
   schedule: {name: constant, warmup_steps: 10}
   checkpoint: {interval_steps: 40}
 dir: runs/sweeps/optimizers

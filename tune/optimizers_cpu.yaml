@@ -10,7 +10,6 @@ base:
     template: llama2  # as in LMFlow's script, since GPT-2 has no chat template
     max_seq_len: 256
     truncation: keep_start
-    packing: false  # one example per step
   training: {method: full, max_steps: 20, global_batch_size: 1, precision: fp32}
   optimizer: {weight_decay: 0}
   schedule: {name: cosine}

@@ -107,12 +107,19 @@ def make_config(case: Case, folder: Path, tokens: int) -> TrainConfig:
     return load_config(TrainConfig, base, case.settings)
 
 
+def count_passes(config: TrainConfig) -> int:
+    """Returns a rank's forward passes per step. Each row fills one."""
+    return config.training.batch_size // config.cluster.max_workers
+
+
 def plan(config: TrainConfig) -> Memory:
     """Returns the planned memory of a rank on a GPU."""
     module, _ = build_meta_module(config, PRECISION)
-    tokens = config.data.max_seq_len
+    tokens = config.max_seq_len
     sizes = {"tokens": tokens, "loss_tokens": tokens, "sequences": 1, "limit_bytes": 0}
-    [memory] = estimate_memory_by_strategy(module, config, **sizes, precision=PRECISION, on_gpu=True, alternatives=())
+    [memory] = estimate_memory_by_strategy(
+        module, config, **sizes, precision=PRECISION, on_gpu=True, accumulated=count_passes(config) > 1, alternatives=()
+    )
     return memory
 
 
@@ -164,7 +171,7 @@ def measure(config: TrainConfig, device: torch.device) -> dict[str, float]:
     if config.training.method == "lisa":
         lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
     rng = np.random.default_rng(strategy.rank)
-    shape = (config.count_gradient_accumulation_steps(), config.data.max_seq_len)
+    shape = (count_passes(config), config.max_seq_len)
     for step in range(4 if lisa else 2):  # the second step has optimizer state
         interval, position = divmod(step, config.lisa.interval_steps)
         if lisa and position == 0:

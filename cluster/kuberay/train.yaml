@@ -10,7 +10,7 @@ metadata:
 spec:
   entrypoint: >-
     raylm train /home/raylm/app/examples/tiny.yaml run.dir=/shared/runs/tiny training.resume=auto
-    cluster.num_workers=2 training.global_batch_size=2
+    cluster.num_workers=2 training.global_batch_size=10
   backoffLimit: 2 # retries, each on a new cluster
   preRunningDeadlineSeconds: 1800 # how long to wait for nodes and images
   shutdownAfterJobFinishes: true
@@ -26,6 +26,7 @@ spec:
               image: raylm:1.0.0 # built with cluster/image/Dockerfile; prefix it with your registry
               env: &env
                 - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
+                - {name: RAYLM_DATA_CACHE, value: /shared/raylm-cache} # so that a retry doesn't tokenize again
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time to save a checkpoint after `ray job stop`
               volumeMounts: &mounts
                 - {name: shared, mountPath: /shared}

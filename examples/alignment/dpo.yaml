@@ -10,14 +10,12 @@ data:
   train: examples/data/brief.json
   eval: examples/data/brief_heldout.json
   max_seq_len: 512
-  packing: false # so that global_batch_size counts pairs
 run:
   dir: runs/dpo
 training:
   method: lora
   num_epochs: 1
-  global_batch_size: 4
-  micro_batch_size: 4
+  global_batch_size: 4 # pairs per step
   eval_interval_steps: 10
 optimizer:
   learning_rate: 2.0e-4

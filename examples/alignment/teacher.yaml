@@ -10,7 +10,7 @@ run:
 training:
   method: lora
   num_epochs: 2
-  global_batch_size: 4 # packed sequences, each holding about two examples
+  global_batch_size: 8
 optimizer:
   learning_rate: 5.0e-4
 schedule:

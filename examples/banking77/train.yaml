@@ -9,6 +9,5 @@ data:
   system: Name the intent.
 training:
   method: lora
-  micro_batch_size: 4 # faster for short examples; same results
 run:
   dir: runs/lora

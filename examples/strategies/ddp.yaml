@@ -12,7 +12,7 @@ training:
   method: full
   strategy: ddp
   num_epochs: 2
-  global_batch_size: 2  # across all workers, so the worker count doesn't affect the loss curve
+  global_batch_size: 20  # across all workers, so the worker count doesn't affect the loss curve
 cluster:
   num_workers: 2
 optimizer:

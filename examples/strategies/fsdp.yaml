@@ -12,7 +12,7 @@ training:
   method: full
   strategy: fsdp
   num_epochs: 2
-  global_batch_size: 2
+  global_batch_size: 20
   gradient_checkpointing: true  # saves most activation memory, but steps take about a third longer
 fsdp:
   reshard_after_forward: true  # false keeps gathered weights for the backward pass: less traffic, more memory

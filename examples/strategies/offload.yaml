@@ -12,7 +12,7 @@ training:
   method: full
   strategy: deepspeed
   num_epochs: 2
-  global_batch_size: 4
+  global_batch_size: 40
   gradient_checkpointing: true
 deepspeed:
   stage: 3

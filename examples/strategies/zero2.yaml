@@ -11,7 +11,7 @@ training:
   method: full
   strategy: deepspeed
   num_epochs: 2
-  global_batch_size: 2
+  global_batch_size: 20
 deepspeed:
   stage: 2
 cluster:

@@ -12,7 +12,7 @@ run:
   dir: runs/vision/sft
 training:
   num_epochs: 6
-  global_batch_size: 4
+  global_batch_size: 26
   eval_interval_steps: 100
   vision_tower: true  # this tower starts out random; leave a pretrained tower frozen
 optimizer:

@@ -52,11 +52,11 @@ def _load_config(options: Namespace, command: str) -> "TrainConfig":
     further ones, such as the files of a pattern that the shell has expanded."""
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
-    from raylm.training.resolve import make_inputs_absolute
+    from raylm.training.resolve import make_inputs_absolute, resolve_lengths
     from raylm.utils.filesystem import format_path
 
     if options.config.endswith((".yaml", ".yml")):
-        return make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides))
+        return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
     overrides = [item for item in options.overrides if "=" in item]
     files = [options.config, *(item for item in options.overrides if "=" not in item)]
     if not any(override.startswith("model.path=") for override in overrides):
@@ -64,8 +64,8 @@ def _load_config(options: Namespace, command: str) -> "TrainConfig":
         remedy = f"Add the model: raylm data {command} {named} model.path=MODEL"
         raise ConfigError(format_path(files[0]), "a dataset needs a model to tokenize it.", remedy)
     if len(files) > 1:
-        return make_inputs_absolute(load_config(TrainConfig, {"data.train": files}, overrides))
-    return make_inputs_absolute(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides]))
+        return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, {"data.train": files}, overrides)))
+    return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides])))
 
 
 def _preview(options: Namespace) -> None:

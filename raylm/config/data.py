@@ -1,4 +1,4 @@
-"""The `data` section: datasets, and how their rows become packed sequences of tokens."""
+"""The `data` section: datasets, and how their rows become sequences of tokens."""
 
 import datetime
 import os
@@ -22,6 +22,8 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
+AUTO_SEQ_LEN = 4096
+AUTO_CHUNK_LEN = 1024
 _PIECES_PER_WINDOW = 16
 _SMALL_PIECE_BYTES = 2**15
 _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv)\b|\*")
@@ -147,7 +149,7 @@ EvalSources = Annotated[
 
 
 class DataConfig(BaseConfig):
-    """Datasets, and how their rows become packed sequences of tokens."""
+    """Datasets, and how their rows become sequences of tokens."""
 
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
@@ -177,15 +179,15 @@ class DataConfig(BaseConfig):
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
     """Which tokens to train on: every assistant turn, only the last one, or all tokens. Plain text always trains on
     every token."""
-    max_seq_len: int = Field(default=1024, ge=8)
-    """Maximum sequence length in tokens. Also the length of a packed sequence."""
+    max_seq_len: Annotated[int, Field(ge=8)] | Literal["auto"] = "auto"
+    """Maximum sequence length in tokens. `auto`: 4,096, or 1,024 in online training, but no more than the model's
+    context. A generous limit costs no memory unless the data is that long."""
+    chunk_len: Annotated[int, Field(ge=8)] | None = None
+    """Maximum tokens in a chunk of plain text. Default: `max_seq_len` if you set it, otherwise 1,024."""
     truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
-    """How to handle examples longer than `max_seq_len`. `split`: split plain text into several sequences, and skip and
+    """How to handle examples longer than `max_seq_len`. `split`: split plain text into chunks, and skip and
     count other rows. `drop`: skip plain text too. `keep_start`: cut after the last assistant token that fits.
     `keep_end`: keep the system prompt and the last turns that fit."""
-    packing: bool | Literal["auto"] = "auto"
-    """Pack several examples into one sequence to avoid padding. Attention never crosses between examples. `auto`: on,
-    unless `training.global_batch_size=auto` needs steps smaller than one packed sequence."""
     shuffle: bool = True
     """Shuffle the rows each epoch, using `run.seed`. If false, rows stay in file order."""
     role_map: dict[str, str] = {}
@@ -206,7 +208,7 @@ class DataConfig(BaseConfig):
     """Stop the run if more than this fraction of any dataset is unusable (malformed, too long, or nothing to train
     on)."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
-    """Bytes of text to shuffle and pack at a time (128 MiB is about 30 million tokens). Larger data is streamed in
+    """Bytes of text to shuffle at a time (128 MiB is about 30 million tokens). Larger data is streamed in
     windows that each sample every dataset, so memory use depends on this value rather than on dataset size."""
     piece_bytes: int = Field(default=2 * 2**20, ge=256)
     """Bytes of text per tokenization task and per cache file. Small windows use smaller pieces so that they can still

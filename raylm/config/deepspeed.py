@@ -106,7 +106,6 @@ _HYPERPARAMETERS = ("train_batch_size", _MICRO_BATCH, _ACCUMULATION, "gradient_c
 """Top-level keys whose values belong in raylm's settings."""
 _COUNTERPARTS = {
     "train_batch_size": "training.global_batch_size",
-    _MICRO_BATCH: "training.micro_batch_size",
     "optimizer.params.lr": "optimizer.learning_rate",
     "optimizer.params.weight_decay": "optimizer.weight_decay",
     **{
@@ -196,19 +195,14 @@ def find_overridden_settings(config: TrainConfig) -> dict[str, JsonValue]:
     return {name: actual[name] for name, value in _read_settings(_get_content(config)).items() if actual[name] != value}
 
 
-def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size: int | None = None) -> dict[str, Any]:
+def build_deepspeed_config(config: TrainConfig, *, hidden_size: int) -> dict[str, Any]:
     """Returns the configuration for `deepspeed.initialize`.
 
     hidden_size: of the model; determines the size of the buckets.
-    world_size: number of ranks; default: the maximum that the configuration allows.
     """
     deepspeed = config.deepspeed
     content = _get_content(config)
     values = _flatten_json(content)
-    accumulation_steps = config.count_gradient_accumulation_steps(world_size)
-    global_batch_size = (
-        config.training.micro_batch_size * accumulation_steps * (world_size or config.cluster.max_workers)
-    )
     zero: dict[str, Any] = {
         "stage": deepspeed.stage,
         # With the size of small models, every few tensors would need a collective.
@@ -226,10 +220,9 @@ def build_deepspeed_config(config: TrainConfig, *, hidden_size: int, world_size:
     return {
         "steps_per_print": None,
         **{key: value for key, value in content.items() if key in _PASSED_ON[""] and value != AUTO},
-        # DeepSpeed only checks that these three agree; raylm decides where a step ends.
-        "train_batch_size": global_batch_size,
-        _MICRO_BATCH: config.training.micro_batch_size,
-        _ACCUMULATION: accumulation_steps,
+        # DeepSpeed requires these, but raylm scales the loss and decides where a step ends.
+        _MICRO_BATCH: 1,
+        _ACCUMULATION: 1,
         "zero_optimization": zero,
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
@@ -305,7 +298,7 @@ def _check_hyperparameters(values: Mapping[str, JsonValue], config: TrainConfig)
     """
     actual = {
         "train_batch_size": config.training.global_batch_size,
-        _MICRO_BATCH: config.training.micro_batch_size,
+        _MICRO_BATCH: None if _has_only_micro_batch(config) else values.get(_MICRO_BATCH),
         "gradient_clipping": config.optimizer.max_grad_norm,
         "optimizer.type": "AdamW" if config.optimizer.name == "adamw" else None,
     }
@@ -321,18 +314,19 @@ def _check_hyperparameters(values: Mapping[str, JsonValue], config: TrainConfig)
     raise ConfigError("deepspeed.config", "the file can't set batch sizes, the optimizer or the schedule.", remedy)
 
 
+def _has_only_micro_batch(config: TrainConfig) -> bool:
+    """Returns whether the micro-batch size would decide the size of a step. Otherwise, it means nothing to raylm."""
+    return _get_content(config).keys().isdisjoint({"train_batch_size", _ACCUMULATION})
+
+
 def _translate_hyperparameters(
     values: Mapping[str, JsonValue], config: TrainConfig
 ) -> tuple[dict[str, JsonValue], list[str]]:
     """Returns the settings that replace a file's hyperparameters, and the keys that have no such setting."""
     rest = dict(values)
     settings: dict[str, JsonValue] = {}
-    has_only_micro_batch = _MICRO_BATCH in rest and not _get_content(config).keys() & {
-        "train_batch_size",
-        _ACCUMULATION,
-    }
-    steps = rest.pop(_ACCUMULATION, 1 if has_only_micro_batch else None)
-    size = rest.get(_MICRO_BATCH, config.training.micro_batch_size)
+    steps = rest.pop(_ACCUMULATION, 1 if _MICRO_BATCH in rest and _has_only_micro_batch(config) else None)
+    size = rest.pop(_MICRO_BATCH, 1)
     if isinstance(steps, int) and isinstance(size, int):
         num_replicas = config.cluster.max_workers // config.training.sequence_parallel_size
         settings["training.global_batch_size"] = steps * size * num_replicas
@@ -351,8 +345,6 @@ def _translate_hyperparameters(
         defaults = flatten({"warmup_num_steps": 1000, "warmup_type": "log", **defaults}, "scheduler.params.")
         rest |= {key: value for key, value in defaults.items() if key not in given}
     settings |= {setting: rest[key] for key, setting in _COUNTERPARTS.items() if key in rest}
-    if "training.global_batch_size" in settings:
-        settings["data.packing"] = False  # DeepSpeed counts examples
     if "schedule.warmup_steps" in settings and config.schedule.warmup_ratio:
         settings["schedule.warmup_ratio"] = 0
     return settings, [key for key in rest if key not in _COUNTERPARTS]

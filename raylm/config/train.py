@@ -1,12 +1,11 @@
 """A training run's configuration, and the checks that span its sections."""
 
-import math
 from typing import Any, Literal, Self
 
 from pydantic import model_validator
 
 from raylm.config.base import BaseConfig, OptionalSection, ValueT, flatten_settings
-from raylm.config.data import DataConfig
+from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
 from raylm.config.objective import LABELED, OBJECTIVES, PAIRS, SUPERVISED, ObjectiveConfig
@@ -14,7 +13,6 @@ from raylm.config.rollout import RolloutConfig
 from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
     BASE_LEARNING_RATE,
-    FULL_BATCH_SIZE,
     METHODS,
     CheckpointConfig,
     DeepspeedConfig,
@@ -28,6 +26,8 @@ from raylm.config.trainer import (
     ScheduleConfig,
     TrainerConfig,
 )
+
+_ONLINE_SEQ_LEN = 1024
 
 
 def get_default_learning_rate(method: str, objective: str) -> float:
@@ -88,20 +88,6 @@ class TrainConfig(BaseConfig):
             values = {**dict(self.optimizer), "learning_rate": self.default_learning_rate}
             optimizer = OptimizerConfig.model_construct(self.optimizer.model_fields_set, **values)
             object.__setattr__(self, "optimizer", optimizer)  # the fields are frozen
-        return self
-
-    @model_validator(mode="after")
-    def apply_default_steps(self) -> Self:
-        """Only SFT defaults to `auto`. Other objectives can ask for it, except online ones, whose steps don't depend
-        on the dataset's size. Like the learning rate, these defaults stay unset for pydantic."""
-        if self.objective.name == "sft":
-            return self
-        given = self.training.model_fields_set
-        values = dict(self.training)
-        for name, default in (("global_batch_size", FULL_BATCH_SIZE), ("num_epochs", None)):
-            if values[name] == "auto" and (name not in given or self.objective.is_online):
-                values[name] = default
-        object.__setattr__(self, "training", TrainerConfig.model_construct(given, **values))
         return self
 
     @model_validator(mode="after")
@@ -245,17 +231,6 @@ class TrainConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
-    def check_rope(self) -> Self:
-        rope = self.model.rope
-        if rope and rope.type == "dynamic" and (self.data.packing or self.training.micro_batch_size > 1):
-            raise ValueError(
-                "model.rope.type=dynamic can't be combined with data.packing or larger micro-batches: its frequencies "
-                "depend on a batch's longest sequence. Set data.packing=false and training.micro_batch_size=1, or use "
-                "yarn"
-            )
-        return self
-
-    @model_validator(mode="after")
     def check_evaluation(self) -> Self:
         training = self.training
         if (training.evaluates_at_intervals or training.eval_on_start) and not self.data.has_evaluation:
@@ -330,10 +305,10 @@ class TrainConfig(BaseConfig):
                 f"with objective.name={name}, the rollout section only scores completions for data.eval. Set "
                 "data.eval, or objective.name=grpo to train on rollouts"
             )
-        if rollout.max_tokens >= self.data.max_seq_len:
+        if rollout.max_tokens >= self.max_seq_len:
             raise ValueError(
                 f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: data.max_seq_len="
-                f"{self.data.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
+                f"{self.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
             )
         return self
 
@@ -369,15 +344,16 @@ class TrainConfig(BaseConfig):
         return get_default_learning_rate(self.training.method, self.objective.name)
 
     @property
-    def packed_length(self) -> int:
-        """Length of a packed sequence in tokens: `data.max_seq_len`, or twice as much for objectives that keep two
-        sequences together."""
-        return self.data.max_seq_len * (2 if self.objective.spec.row_kind in (PAIRS, LABELED) else 1)
+    def max_seq_len(self) -> int:
+        """`data.max_seq_len`, or the most that `auto` allows until the model's context is known."""
+        if self.data.max_seq_len != "auto":
+            return self.data.max_seq_len
+        return _ONLINE_SEQ_LEN if self.objective.is_online else max(AUTO_SEQ_LEN, self.data.chunk_len or 0)
 
     @property
-    def micro_batch_tokens(self) -> int:
-        """Maximum number of tokens that a rank computes in a forward pass."""
-        return self.training.micro_batch_size * self.packed_length // self.training.sequence_parallel_size
+    def sequences_per_example(self) -> int:
+        """The number of sequences that must share a forward pass: 2 for pairs and KTO, otherwise 1."""
+        return 2 if self.objective.spec.row_kind in (PAIRS, LABELED) or self.objective.name == "online_dpo" else 1
 
     @property
     def exports_best(self) -> bool:
@@ -386,20 +362,10 @@ class TrainConfig(BaseConfig):
             return self.training.early_stopping_patience is not None
         return self.export.which == "best"
 
-    @property
-    def micro_batches_per_step(self) -> int:
-        """Number of micro-batches in a global batch, over all ranks. The last one may be smaller."""
-        return math.ceil(self.training.sequences_per_step / self.training.micro_batch_size)
-
     def replace_checkpointing(self, setting: bool | Literal["offload"]) -> Self:
         """Returns a copy with this value of `training.gradient_checkpointing`."""
         training = self.training.model_copy(update={"gradient_checkpointing": setting})
         return self.model_copy(update={"training": training})
-
-    def count_gradient_accumulation_steps(self, world_size: int | None = None) -> int:
-        """Returns the number of micro-batches per rank and step. world_size: default is the maximum of
-        `cluster.num_workers`."""
-        return math.ceil(self.micro_batches_per_step / (world_size or self.cluster.max_workers))
 
     @property
     def shards_weights(self) -> bool:

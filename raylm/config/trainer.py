@@ -14,8 +14,8 @@ Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
 BASE_LEARNING_RATE = 2e-5
 """Default learning rate of full fine-tuning."""
-FULL_BATCH_SIZE = 8
-"""Default number of packed sequences per step for a large dataset."""
+MIN_AUTO_PASS_TOKENS = 1024
+"""With fewer tokens in a pass, a fast GPU mostly waits for Python to launch its kernels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,18 +63,21 @@ class TrainerConfig(BaseConfig):
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
     """How training is distributed across ranks. `auto`: `single` for one worker, `ddp` for more. `fsdp` and `deepspeed`
     shard weights, gradients and optimizer state, and each has its own section."""
-    num_epochs: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
-    """Number of passes over the data. `auto`: 1 for a large dataset and up to 5 for a small one (docs/training.md).
-    `null`, the default for objectives other than `sft`: 1. With `max_steps`, both repeat the data as needed."""
+    num_epochs: Annotated[float, Field(gt=0)] | Literal["auto"] | None = "auto"
+    """Number of passes over the data, such as 2 or 0.5. `auto`: 1 for a large dataset or online training, and up to 5
+    for a small dataset (docs/training.md). `null`: 1. With `max_steps`, both repeat the data as needed."""
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Number of optimizer steps. If `num_epochs` is a number too, the run ends at whichever comes first."""
     global_batch_size: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Packed sequences per optimizer step, across all ranks. Gradient accumulation is derived from it. `auto`: 8 for a
-    large dataset and less for a small one (docs/training.md). Objectives other than `sft` default to 8."""
-    micro_batch_size: int = Field(default=1, ge=1)
-    """Maximum packed sequences per forward pass on each rank. A shared prefix counts once (docs/training.md)."""
+    """Examples per optimizer step, across all workers: conversations, preference pairs, chunks of text, or prompts in
+    online training. `auto` grows with the dataset, from 4 for 300 examples to about 500 for a million
+    (docs/training.md), and is 8 in online training."""
+    micro_batch_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    """Maximum tokens in a forward pass, which trades memory for speed without changing the results.
+    Examples are packed up to this limit, and gradients accumulate over the passes. A longer example gets a pass to
+    itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024."""
     sequence_parallel_size: int = Field(default=1, ge=1)
-    """Split each packed sequence across this many ranks, for long contexts (docs/long-context.md). Must divide
+    """Split each forward pass across this many ranks, for long contexts (docs/long-context.md). Must divide
     `cluster.num_workers`. Requires `model.attention=segments`."""
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
@@ -122,17 +125,23 @@ class TrainerConfig(BaseConfig):
     classes or instances directly."""
 
     @property
-    def sequences_per_step(self) -> int:
-        """`global_batch_size` as a number. Until the data has been measured, `auto` assumes a large dataset."""
-        return FULL_BATCH_SIZE if self.global_batch_size == "auto" else self.global_batch_size
+    def batch_size(self) -> int:
+        """`global_batch_size`, once the data has been measured (training/auto_steps.py)."""
+        assert self.global_batch_size != "auto"
+        return self.global_batch_size
 
     @property
-    def epoch_limit(self) -> int | None:
+    def pass_tokens(self) -> int:
+        """`micro_batch_tokens`, or its smallest `auto` value until the data has been measured."""
+        return MIN_AUTO_PASS_TOKENS if self.micro_batch_tokens == "auto" else self.micro_batch_tokens
+
+    @property
+    def epoch_limit(self) -> float | None:
         """`num_epochs` if it's a number."""
         return None if self.num_epochs == "auto" else self.num_epochs
 
     @property
-    def max_epochs(self) -> int:
+    def max_epochs(self) -> float:
         """Maximum number of passes over the data. Each has at least one step."""
         return self.epoch_limit or self.max_steps or 1
 

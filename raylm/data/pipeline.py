@@ -1,4 +1,7 @@
-"""The Ray Data pipeline that turns files into tokens: one stage reads pieces, and one tokenizes them.
+"""The Ray Data pipeline that turns files into tokens.
+
+A task reads its own pieces if it can. Reading is a separate stage for files that some node doesn't have, and for large
+Parquet row groups, whose pieces would keep a single task busy for long.
 
 The stages are functions rather than actors. Ray reruns a function whose node is lost, and reuses its process, which
 keeps the tokenizer. So an execution starts quickly, and each window can have its own.
@@ -19,6 +22,8 @@ from raylm.utils.cluster import set_default_variables
 if TYPE_CHECKING:
     from ray import ObjectRef
 
+_MAX_TASK_PIECES = 2
+
 
 def read_and_tokenize(
     parts: Sequence[PiecePart],
@@ -35,15 +40,18 @@ def read_and_tokenize(
     """
     part_of = {part.piece: part for part in parts}
     pieces = list(part_of)
+    reads = group_reads(pieces)
+    work = place_work(is_background=is_background)
+    reading = work  # Ray Data fuses stages that have the same options
     is_local = source.is_local(pieces)
+    if is_local or max(map(len, reads)) > _MAX_TASK_PIECES:
+        reading = place_reads(is_local=is_local, is_background=is_background)
 
     def tokenize_piece(read: PieceContent) -> Iterator[PieceTokens]:
         yield _tokenize(_load_tokenizer(settings), part_of[read.piece], read.content)
 
     dataset = (
-        from_values(group_reads(pieces))
-        .flat_map(as_stage(source.read_pieces), **place_reads(is_local=is_local, is_background=is_background))
-        .flat_map(as_stage(tokenize_piece), **place_work(is_background=is_background))
+        from_values(reads).flat_map(as_stage(source.read_pieces), **reading).flat_map(as_stage(tokenize_piece), **work)
     )
     return stream_values(dataset, name=name)
 

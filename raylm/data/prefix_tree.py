@@ -11,6 +11,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+_HEAD_TOKENS = 64
+
 
 @dataclass(frozen=True, slots=True)
 class PrefixTree:
@@ -48,14 +50,17 @@ def count_tree_tokens(sequences: Sequence[np.ndarray]) -> int:
 
 
 def sort_by_prefix(sequences: Sequence[np.ndarray]) -> Iterator[tuple[int, int]]:
-    """Yields each sequence's index in sorted order, and the number of tokens it shares with the previous one.
-
-    sequences: token ids, all with the same dtype.
-    """
-    previous = np.zeros(0, np.int32)
-    for index in sorted(range(len(sequences)), key=lambda index: sequences[index].tobytes()):
-        yield index, count_common_prefix(previous, sequences[index])
-        previous = sequences[index]
+    """Yields each sequence's index in sorted order, and the number of tokens it shares with the previous one."""
+    keys = [ids.astype(np.int32, copy=False).tobytes() for ids in sequences]
+    order = sorted(range(len(keys)), key=keys.__getitem__)
+    lengths = np.array([len(ids) for ids in sequences], np.int64)[order]
+    # Most neighbors differ early, so their first tokens are compared all at once.
+    heads = np.array(keys, f"S{4 * _HEAD_TOKENS}").view(np.int32).reshape(-1, _HEAD_TOKENS)[order]
+    shared = np.zeros(len(order), np.int64)
+    shared[1:] = np.logical_and.accumulate(heads[1:] == heads[:-1], axis=1).sum(axis=1).clip(max=lengths[:-1])
+    for position in np.flatnonzero(shared == _HEAD_TOKENS).tolist():
+        shared[position] = count_common_prefix(sequences[order[position - 1]], sequences[order[position]])
+    return zip(order, shared.tolist(), strict=True)
 
 
 def count_common_prefix(first: np.ndarray, second: np.ndarray) -> int:

@@ -42,7 +42,7 @@ class PreviewRow:
 
 def preview_rows(config: DataConfig, source: TokenizerSource, *, count: int) -> Iterator[PreviewRow]:
     """Yields the untruncated sequences for the first `count` rows of data.train. Raises DataError and ModelError."""
-    limits = {"max_seq_len": 2**31 - 1, "max_rows": min(count, config.max_rows or count)}
+    limits = {"max_seq_len": 2**31 - 1, "chunk_len": None, "max_rows": min(count, config.max_rows or count)}
     config = config.model_copy(update=limits)
     files = list_files(config.train)
     tokenizer = source.load()

@@ -71,7 +71,7 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
 def place_reads(*, is_local: bool, is_background: bool = False) -> dict[str, Any]:
     """Returns Ray's options for a stage that mostly waits for storage.
 
-    is_local: whether it reads local files. It then stays on this node, which may be the only one that has them.
+    is_local: whether it must stay on this node, because others don't have the files.
     is_background: see `place_work`.
     """
     import ray

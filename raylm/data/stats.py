@@ -10,8 +10,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.config.data import DataConfig
-from raylm.config.objective import LABELED, PAIRS
-from raylm.data.batching.packing import plan_epoch
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates, describe_count
 from raylm.data.duplicates.stats import TRAIN, count_near_duplicates
 from raylm.data.duplicates.texts import ComparedRow
@@ -40,7 +38,6 @@ def compute_data_stats(
     """Tokenizes data.train in this process, before the data.eval_ratio split. Returns DataReport.summary plus:
 
     percentiles: tokens per sequence at 0, 10, 50, 90, 99 and 100%, including rows that are too long.
-    padding: unused fraction of the packed sequences of an epoch.
     longest: (position, tokens).
     duplicates: number of rows with the tokens of an earlier row.
     duplicate_examples: (position, position of the first).
@@ -90,20 +87,7 @@ def compute_data_stats(
     digests = np.add.reduceat(table.digests, row_starts)  # one per row: a row may have several sequences
     _, first_occurrences, digest_indices = np.unique(digests, return_index=True, return_inverse=True)
     duplicates = np.flatnonzero(first_occurrences[digest_indices] != np.arange(len(digests)))
-    packed_length = config.max_seq_len
-    if PAIRS in report.kinds or LABELED in report.kinds:  # these rows have two sequences
-        packed_length *= 2
-    num_packed = plan_epoch(
-        table.unit_lengths,
-        max_seq_len=packed_length,
-        packing=bool(config.packing),
-        shuffle=config.shuffle,
-        seed=0,
-        epoch=0,
-    ).num_packed_sequences
     return counts | {
-        "packed_rows": num_packed,
-        "padding": round(1 - int(table.unit_lengths.clip(max=packed_length).sum()) / (num_packed * packed_length), 4),
         "duplicates": len(duplicates),
         "duplicate_examples": [
             (locate(row_starts[row]), locate(row_starts[first_occurrences[digest_indices[row]]]))
@@ -140,7 +124,6 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
     if stats["used"]:
         lines += [
             f"tokens       {stats['tokens']:,}, of which {stats['loss_tokens']:,} are trained",
-            f"packed       {stats['packed_rows']:,} sequences, {stats['padding']:.1%} padding",
             f"duplicates   {stats['duplicates']:,}",
         ]
     titles = {

@@ -97,6 +97,7 @@ class LocalScorer(LoglikelihoodScorer):
     ) -> None:
         """Uses a model that is already loaded, such as one in training. forward: runs the module on a batch."""
         self._module = module
+        self._packs_sequences = module.packs_sequences
         self._shares_prefixes = module.shares_prefixes
         self._run = forward
         self._precision = precision

@@ -47,6 +47,7 @@ class LoglikelihoodScorer(ABC):
         """files: files of all datasets."""
         self._config = config
         self._files = files
+        self._packs_sequences = True
         self._shares_prefixes = False
 
     def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
@@ -230,8 +231,8 @@ class LoglikelihoodScorer(ABC):
         long_limit = min(self._max_seq_len, int(lengths.max(initial=0) * (1 + _BRANCH_ROOM)))
         passes = []
         for indices, limit in ((np.flatnonzero(~is_long), MAX_FORWARD_TOKENS), (np.flatnonzero(is_long), long_limit)):
-            options = PassOptions(limit, self._shares_prefixes)
-            planned = plan_passes([examples[index] for index in indices], [np.arange(len(indices))], options)
+            options = PassOptions(limit if self._packs_sequences else 1, self._shares_prefixes)
+            planned = plan_passes([examples[index] for index in indices], options)
             passes += [each._replace(members=indices[each.members]) for each in planned if len(each.members)]
         return passes
 

@@ -157,7 +157,7 @@ def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -
             "data.max_seq_len",
             f"a packed sequence can have {packed_tokens} tokens, but this model computes attention in chunks of "
             f"{chunk} tokens, which is supported only for packed sequences that fit into one chunk.",
-            f"Set data.max_seq_len x training.micro_batch_size to {chunk} or less.",
+            f"Keep training.micro_batch_tokens and data.max_seq_len (doubled for pairs) at {chunk} or less.",
         )
 
 

@@ -5,8 +5,10 @@ models of `raylm score` and `raylm evaluate`. The reference model is the policy 
 a strategy has placed them. The roles differ only in their `ModelUse`, so no role can miss a check.
 """
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import torch
@@ -29,12 +31,15 @@ from raylm.models.load import (
 )
 from raylm.models.precision import convert_weights
 from raylm.models.quantized_layers import disable_input_quantization
+from raylm.models.rope import depends_on_batch
 from raylm.models.weight_files import check_conversion
-from raylm.objectives.module import LossModule, try_prefix_sharing, verify_model_outputs
-from raylm.objectives.roles import POLICY, ModelUse
+from raylm.objectives.module import LossModule, PackingError, try_prefix_sharing, verify_model_outputs
+from raylm.objectives.roles import POLICY, TEACHER, ModelUse
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedModel
+
+logger = logging.getLogger(__name__)
 
 
 class PlacedModel(Protocol):
@@ -151,14 +156,21 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
 
 
 def _check_outputs(module: LossModule, use: ModelUse, precision: str) -> None:
+    """Finds out which kinds of passes give the right outputs. Raises ModelError if those that `use` needs don't."""
+    name = use.config.path
+    verify = partial(verify_model_outputs, module, name, precision=precision, may_change=use.config.attention == "auto")
+    module.packs_sequences = use.packs_sequences
+    if use.role in (POLICY, TEACHER) and depends_on_batch(module.model.config, use.max_seq_len or 0):
+        logger.info("%s scales RoPE by the longest sequence in a pass, so each example gets its own", name)
+        module.packs_sequences = False
     with disable_input_quantization(module.model):
-        verify_model_outputs(
-            module,
-            use.config.path,
-            packing=use.packs_sequences,
-            precision=precision,
-            may_change=use.config.attention == "auto",
-            remedy=f"Set {use.unpacked_settings}." if use.unpacked_settings else "Use another model.",
-        )
-        if use.shares_prefixes:
+        try:
+            verify(packing=module.packs_sequences or use.has_pairs)
+        except PackingError as error:
+            if use.has_pairs or use.scores:
+                raise
+            verify(packing=False)
+            logger.info("%s %s Each sequence gets its own forward pass, which is slower.", name, error.problem)
+            module.packs_sequences = False
+        if use.shares_prefixes and (module.packs_sequences or use.has_pairs):
             try_prefix_sharing(module, precision, max_seq_len=use.max_seq_len or 0)

@@ -57,6 +57,10 @@ model with 28 layers, two implementations in bf16 differ by 3e-2. If attention i
 difference is above 0.3. Both passes use the same experts: another expert can change a token as much as a fault."""
 
 
+class PackingError(ModelError):
+    """A model can't keep the sequences in a forward pass apart."""
+
+
 class LossModule(nn.Module):
     """A Transformers or PEFT model whose forward pass computes a training objective."""
 
@@ -78,6 +82,8 @@ class LossModule(nn.Module):
         self._compute: Compute = self.objective
         self.compute_output: Callable[..., Tensor] = lambda function, *arguments: function(*arguments)
         """Calls a function that uses the output layer. FSDP replaces it, and gathers the layer for the call."""
+        self.packs_sequences = True
+        """Whether a batch may have several examples. `load_checked` sets it."""
         self.shares_prefixes = False
         """Whether batches may be prefix trees. `try_prefix_sharing` sets it."""
         self._neftune_alpha = neftune_alpha
@@ -245,7 +251,6 @@ def verify_model_outputs(
     packing: bool,
     precision: str = "fp32",
     may_change: bool = False,
-    remedy: str = "Set data.packing=false and training.micro_batch_size=1.",
 ) -> None:
     """Checks the model's outputs against eager attention on short random sequences.
 
@@ -254,9 +259,8 @@ def verify_model_outputs(
     precision: the compute precision.
     may_change: if the outputs are wrong, use another attention implementation instead of raising an error
       (`model.attention=auto`).
-    remedy: advice if no implementation is right.
 
-    Raises ModelError if the outputs or the logits differ.
+    Raises ModelError if the outputs or the logits differ, or PackingError if no implementation is right when packed.
     """
     model = unwrap_model(module.model)
     mixers = find_mixers(model.get_decoder())
@@ -274,8 +278,6 @@ def verify_model_outputs(
     with autocast(precision, device), module.reuse_experts(ExpertChoices()):
         states = torch.cat([_compute_probe_states(module, batch, device) for batch in batches])
         unknown = [type(mixer).__name__ for mixer in mixers if not has_kept_sequences_apart(mixer)]
-        if packing and unknown:  # the comparison below can miss a leak through a recurrent state in bf16
-            raise ModelError(name, f"has layers ({unknown[0]}) that can't keep packed sequences apart.", remedy)
         text_config._attn_implementation = "eager"
         with torch.compiler.set_stance("force_eager"):  # otherwise, blocks would be compiled for each implementation
             expected = torch.cat([_compute_probe_states(module, [ids], device) for ids in sequences])
@@ -290,6 +292,10 @@ def verify_model_outputs(
     with autocast(precision, device), torch.compiler.set_stance("force_eager"):
         is_plain = model.get_output_embeddings() is None or _has_plain_output(model, sequences[0], tolerance / 10)
     text_config._attn_implementation = attention
+    module.train(was_training)
+    if packing and unknown:  # the comparison can miss a leak through a recurrent state in bf16
+        problem = f"has layers ({unknown[0]}) that can't keep packed sequences apart."
+        raise PackingError(name, problem, "Use another model.")
     if not is_plain:
         raise ModelError(name, "computes its logits in an unsupported way.")
     if is_wrong:
@@ -298,7 +304,7 @@ def verify_model_outputs(
         if packing:
             problem += ", or attends across the boundaries of packed sequences"
         if not working_fallbacks:
-            raise ModelError(name, f"{problem}.", remedy)
+            raise (PackingError if packing else ModelError)(name, f"{problem}.", "Use another model.")
         right_name = working_fallbacks[0].removeprefix("raylm_")
         if not may_change:
             raise ModelError(name, f"{problem}.", f"Set model.attention={right_name}.")
@@ -306,7 +312,6 @@ def verify_model_outputs(
             "%s gives wrong outputs with %s attention, so it uses %s attention instead", name, wrong_name, right_name
         )
         text_config._attn_implementation = working_fallbacks[0]
-    module.train(was_training)
 
 
 def list_attention_fallbacks(model: "PreTrainedModel") -> list[str]:

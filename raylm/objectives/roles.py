@@ -8,7 +8,6 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from raylm.config.objective import SUPERVISED
 from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
@@ -48,9 +47,9 @@ class ModelUse:
     scores: bool = False
     """Whether the model runs with a score head in place of the output layer."""
     packs_sequences: bool = True
-    """Whether a forward pass can have several sequences."""
-    unpacked_settings: str | None = None
-    """Settings that give each forward pass one sequence, for error messages. None if there are no such settings."""
+    """Whether examples share a forward pass, if the model can keep them apart."""
+    has_pairs: bool = False
+    """Whether two sequences must share a forward pass."""
     shares_prefixes: bool = False
     """Whether shared prefixes are computed once, if the model supports it."""
     kept_rows: Callable[[torch.Size], slice] | None = None
@@ -61,28 +60,20 @@ class ModelUse:
 
 def make_policy_use(config: TrainConfig) -> ModelUse:
     """Returns the ModelUse for the model being trained."""
-    # Pairs and rollouts share a micro-batch, even without data.packing.
-    has_groups = config.objective.spec.row_kind != SUPERVISED
-    always_packs = has_groups or config.evaluation is not None
     is_placed_in_parts = (
         config.shards_weights or config.method.quantized or config.parks_blocks(config.training.precision)
     )
-    use = ModelUse(
+    return ModelUse(
         POLICY,
         config.model,
-        max_seq_len=config.data.max_seq_len,
-        forward_tokens=config.packed_length * config.training.micro_batch_size,
+        max_seq_len=config.max_seq_len,
+        forward_tokens=max(config.sequences_per_example * config.max_seq_len, config.training.pass_tokens),
         scores=config.objective.spec.scores,
-        packs_sequences=always_packs or bool(config.data.packing) or config.training.micro_batch_size > 1,
+        packs_sequences=config.training.pass_tokens > 1,
+        has_pairs=config.sequences_per_example > 1,
         shares_prefixes=not find_setting_obstacle(config),
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )
-    if has_groups:
-        return use
-    settings = "data.packing=false and training.micro_batch_size=1"
-    if always_packs:
-        settings += ", and remove the evaluation section"
-    return replace(use, unpacked_settings=settings)
 
 
 def find_setting_obstacle(config: TrainConfig) -> str:

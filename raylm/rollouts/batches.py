@@ -1,6 +1,5 @@
 """Converts a recorded generation batch to micro-batches."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -10,8 +9,7 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs, collate, make_empty_batch
-from raylm.data.batching.packing import pack_best_fit
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
+from raylm.data.batching.passes import PassOptions, plan_passes
 from raylm.data.tokenization.table import ROW_ORIGIN, Example
 from raylm.rollouts.advantages import compute_advantages, has_signal, select_best_and_worst
 
@@ -51,7 +49,7 @@ def build_step_batches(
             is_used = is_used & is_trained[rollout_indices]
         example_rows = np.flatnonzero(is_used)[:, None]
     examples = [Example([token_ids[index] for index in sides], counts[sides].sum()) for sides in example_rows]
-    passes = _plan_by_prompt(examples, rows["group"].to_numpy()[example_rows[:, 0]], options)
+    passes = plan_passes(examples, options)
     batches = []
     for planned in passes[rank :: options.world_size]:
         members = example_rows[planned.members].ravel()
@@ -106,14 +104,6 @@ def _compute_loss_weights(
     if not settings.kl_weight:
         is_used &= advantages != 0
     return weights * counts[is_used].sum(), is_used
-
-
-def _plan_by_prompt(examples: Sequence[Example], prompts: np.ndarray, options: PassOptions) -> list[Pass]:
-    """Plans all ranks' passes, keeping a prompt's rollouts together. prompts: (examples,) each one's prompt number."""
-    _, prompt_indices = np.unique(prompts, return_inverse=True)
-    sizes = np.bincount(prompt_indices, [example.num_tokens for example in examples])
-    groups = [np.flatnonzero(np.isin(prompt_indices, packed)) for packed in pack_best_fit(sizes, options.max_tokens)]
-    return plan_passes(examples, groups, options)
 
 
 def _to_arrays(column: pa.ChunkedArray) -> list[np.ndarray]:

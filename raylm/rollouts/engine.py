@@ -211,7 +211,7 @@ class RolloutEngine:
         self._engine = load_engine(
             resolve_weights_folder(config.model),  # the trainer's weights would not fit into FP8 or MXFP4 layers
             dtype="auto",
-            max_model_len=data.max_seq_len,
+            max_model_len=config.max_seq_len,
             seed=config.run.seed,
             use_gpu=bool(gpu_fraction),
             options=make_model_options(config.model, options),

@@ -45,6 +45,8 @@ REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
 """File with the pieces of the training data (training/piece_list.py)."""
+COUNTS_FILE = "counts.json"
+"""File with each window's number of examples, so that a resumed run needn't read them all again."""
 MARKER = ".raylm-run"
 """File that marks a folder as a run directory."""
 _DELETING = ".raylm-deleting"
@@ -173,6 +175,7 @@ _NAMES = (
     *(value.name for value in vars(RunDir).values() if isinstance(value, _Path)),
     ATTEMPTS_FILE,
     CONFIG_FILE,
+    COUNTS_FILE,
     EVAL_SUMMARY_FILE,
     EVENTS_FILE,
     HELD_OUT_FILE,

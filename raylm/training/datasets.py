@@ -1,11 +1,12 @@
-"""Prepares a run's data: splits it into windows, tokenizes the first window, and builds the validation batches.
+"""Prepares a run's data: splits it into windows, tokenizes the first window, and reads the validation set.
 
 A run with `training.max_steps` needs only the first window to start. Otherwise, the schedule needs the number of steps,
-so all windows are read once, which fills the cache.
+so all windows are read once, which fills the cache. Their counts are stored with the run for when it resumes.
 """
 
 import json
 import logging
+import shutil
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -14,31 +15,35 @@ import numpy as np
 
 from raylm.config.objective import ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
-from raylm.data.batching.sampler import BatchOrder
+from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.cache import Cache, compute_key, resolve_cache_root
 from raylm.data.convert import format_standalone_rows
 from raylm.data.sources.raw_tables import make_row_keys
+from raylm.data.sources.windows import count_rows_before
 from raylm.data.tokenization.piece_tokenizer import PromptOptions
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset, tokenize_files
 from raylm.errors import DataError
+from raylm.models.folder import read_json
 from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.runs.metrics import EventsWriter
-from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, SUMMARY_FILE, RunDir
-from raylm.training.auto_steps import choose_steps, measure_epoch
-from raylm.training.fingerprint import fingerprint_adapter
-from raylm.training.resolve import ResolvedRun
-from raylm.training.run_length import (
-    StepCounter,
-    count_examples_per_step,
-    estimate_order,
-    get_packing_options,
-    plan_evaluation,
-    plan_order,
+from raylm.runs.run_dir import (
+    COUNTS_FILE,
+    EVAL_SUMMARY_FILE,
+    HELD_OUT_FILE,
+    REJECTED_EVAL_FILE,
+    REJECTED_FILE,
+    SUMMARY_FILE,
+    RunDir,
 )
+from raylm.training.auto_steps import choose_steps
+from raylm.training.fingerprint import fingerprint_adapter, fingerprint_data
+from raylm.training.resolve import ResolvedRun
+from raylm.training.run_length import build_order, estimate_order, plan_order
 from raylm.utils.files import write_atomically
+from raylm.utils.filesystem import format_path
 from raylm.utils.formatting import format_count
 
 logger = logging.getLogger(__name__)
@@ -59,40 +64,51 @@ class PreparedData:
     """Counts of the windows that were read."""
     held_out: HeldOutRows | None = None
     """With `data.eval_ratio`, the rows that no window may train on."""
-    streamed_order: BatchOrder | None = None
-    """The order of multi-window data, planned as the windows are read."""
+    counts: tuple[list[int], ...] = ()
+    """If several windows were read, the number of training examples that each one has from each dataset."""
     digests: tuple[str, ...] = ()
-    """With several windows, the digest of the tokens of each one that was read."""
-    evaluation: tuple[TokenTable, BatchOrder] | None = None
-    """The validation rows and their order. Each epoch of the order is one validation set."""
+    """If several windows were read, the digest of each one's tokens."""
+    evaluation: TokenTable | None = None
+    """The validation rows. Each of their datasets is one validation set."""
     prompts: TokenTable | None = None
     """The prompts of the evaluation rows, if the run generates rollouts for them."""
 
     @property
     def is_fully_read(self) -> bool:
         """Whether all windows were read and checked. Otherwise, only the first one was."""
-        return not (self.streamed_order and self.streamed_order.is_estimated)
+        return len(self.dataset.windows) == 1 or bool(self.counts)
 
     def resolve_auto(self, config: TrainConfig) -> TrainConfig:
-        """Returns the configuration with the batch size, epochs and packing that `auto` chooses for this data."""
-        return choose_steps(config, measure_epoch(self.table, scale=len(self.dataset.windows)))
+        """Returns the configuration with the batch size, epochs and pass size that `auto` chooses for this data."""
+        return choose_steps(config, self.table, scale=len(self.dataset.windows))
+
+    @property
+    def needs_counts(self) -> bool:
+        """Whether the number of steps is unknown until the other windows have been read."""
+        return not (self.is_fully_read or self._estimate_order())
 
     @cached_property
     def order(self) -> BatchOrder:
-        """Which sequences each step trains on."""
-        table = self.table
-        return self.streamed_order or plan_order(self.resolve_auto(self.config), table.unit_lengths, table.weights)
+        """Which examples each step trains on."""
+        config = self.resolve_auto(self.config)
+        if self.counts:
+            return replace(build_order(config, self._count_epoch), num_windows=len(self.counts))
+        order = plan_order(config, self.table) if self.is_fully_read else self._estimate_order()
+        assert order is not None, "the windows have not been counted"
+        return order
 
-    def reuse_for(self, config: TrainConfig) -> "PreparedData | None":
-        """Returns this data for another run on the same tokens, such as a sweep's next trial. Returns None if that run
-        packs its rows differently, or must read the windows again to count its steps."""
-        own = self.resolve_auto(self.config)
-        other = self.resolve_auto(config)
-        if (own.data.packing, own.packed_length) != (other.data.packing, other.packed_length):
-            return None
-        if self.streamed_order and compute_order_key(own) != compute_order_key(other):
-            return None
-        return replace(self, config=config)
+    @property
+    def tokens_per_step(self) -> float:
+        """The average number of tokens in a step, judging by the first window."""
+        epoch_tokens = self.order.num_windows * self.table.sum_weighted(self.table.lengths)
+        return epoch_tokens / max(1, self.order.steps_per_epoch[0])
+
+    @property
+    def needs_feeder(self) -> bool:
+        """Whether the run reads more than its first window."""
+        order = self.order
+        num_examples = count_epoch_examples(self.table.count_examples(), self.table.weights, epoch=0)
+        return order.num_windows > 1 and num_examples < order.num_steps * order.global_batch_size
 
     def write_summary(self, run: RunDir, report: DataReport) -> None:
         """Writes data.json: the counts of the training rows that were read, and the run's size."""
@@ -101,16 +117,30 @@ class PreparedData:
             "num_windows": self.order.num_windows,
             "num_steps": self.order.num_steps,
             "num_epochs": len(self.order.steps_per_epoch),
-            "examples_per_step": count_examples_per_step(self.order, self.table),
+            "examples_per_step": self.order.global_batch_size,
         }
         write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
 
+    def _estimate_order(self) -> BatchOrder | None:
+        return estimate_order(self.resolve_auto(self.config), self.table, num_windows=len(self.dataset.windows))
 
-def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, evaluates: bool = True) -> PreparedData:
+    def _count_epoch(self, epoch: int) -> int:
+        dataset = self.dataset
+        rows_before = count_rows_before(dataset.windows, dataset.settings.files, len(dataset.sources))
+        return sum(
+            count_epoch_examples(counts, replace(self.table.weights, rows_before=before), epoch)
+            for counts, before in zip(self.counts, rows_before, strict=True)
+        )
+
+
+def prepare_data(
+    resolved: ResolvedRun, folder: Path, scratch: Path, *, resumed_run: RunDir | None = None, evaluates: bool = True
+) -> PreparedData:
     """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py). Raises DataError.
 
     folder: for the rejected rows and other reports.
     scratch: for copies of rows that are not cached. It must exist until the run ends.
+    resumed_run: the run that this attempt continues, which may have counted the windows.
     evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
     """
     config = resolved.config
@@ -131,14 +161,16 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, evaluate
     report.check_malformed(data_config.on_bad_row)
     report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
+    if len(dataset.windows) > 1 and data_config.shuffle:  # then the first window is a fair sample of the rest
+        report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=True)
     held_out = None
     if data_config.eval_ratio:
         later_windows = (table for table, _ in reader.read_all(first=1))
         sample = reader.read_sample() if len(dataset.windows) > 1 else window
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
     data = PreparedData(config, dataset, *select_training_rows(config, window, report, held_out), held_out)
-    if len(dataset.windows) > 1:
-        data = _plan_windows(data.resolve_auto(config), data, reader, folder)
+    if data.needs_counts:
+        data = (resumed_run and _load_counts(data, resumed_run, folder)) or _count_windows(data, reader, folder)
     data.report.check(
         "data.train",
         on_bad_row=data_config.on_bad_row,
@@ -160,7 +192,8 @@ def prepare_data(resolved: ResolvedRun, folder: Path, scratch: Path, *, evaluate
     logger.info("data.eval_ratio: %s for evaluation", format_count(len(np.unique(eval_table.rows)), "row"))
     if config.objective.spec.row_kind == SUPERVISED:
         _write_held_out(dataset, held_out, eval_table, folder / HELD_OUT_FILE)
-    return _add_evaluation(config, data, eval_table, np.zeros(len(eval_table.lengths), np.int32))
+    one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
+    return _add_evaluation(data, replace(eval_table, weights=one_set))
 
 
 def open_reader(config: TrainConfig, dataset: WindowedDataset, *, is_background: bool = False) -> WindowReader:
@@ -208,36 +241,52 @@ def _write_held_out(dataset: WindowedDataset, held_out: HeldOutRows, table: Toke
         write_atomically(file, text)
 
 
-def _plan_windows(config: TrainConfig, data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
-    """Adds the order of data with several windows. Reads and checks all windows if the steps must be counted."""
-    num_windows = len(data.dataset.windows)
+def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> PreparedData:
+    """Reads, checks and counts all windows after the first, and stores the result for `_load_counts`."""
+    logger.info(
+        "data.train: reading all %s to count the steps. With training.max_steps instead of training.num_epochs, "
+        "training starts after the first window",
+        format_count(len(data.dataset.windows), "window"),
+    )
     report = data.report
-    order = estimate_order(config, data.table, num_windows=num_windows)
+    counts = [data.table.count_examples()]
     digests = [data.table.compute_digest()]
-    if order is None:
-        logger.info(
-            "data.train: reading all %s to count the steps. With training.max_steps instead of training.num_epochs, "
-            "training starts after the first window",
-            format_count(num_windows, "window"),
-        )
-        counter = StepCounter(config, data.table)
-        has_warned = False
-        for window, window_report in reader.read_all(first=1):
-            window_report.write_rejected(folder / REJECTED_FILE, append=True)
-            window_report.check_malformed(config.data.on_bad_row)
-            has_warned = has_warned or warn_about_unused_content(window_report)
-            table, window_report = select_training_rows(config, window, window_report, data.held_out)
-            counter.add(table)
-            digests.append(table.compute_digest())
-            report = report.add(window_report)
-        order = counter.build_order()
-    return replace(data, report=report, streamed_order=order, digests=tuple(digests))
+    has_warned = False
+    for window, window_report in reader.read_all(first=1):
+        window_report.write_rejected(folder / REJECTED_FILE, append=True)
+        window_report.check_malformed(data.config.data.on_bad_row)
+        has_warned = has_warned or warn_about_unused_content(window_report)
+        table, window_report = select_training_rows(data.config, window, window_report, data.held_out)
+        counts.append(table.count_examples())
+        digests.append(table.compute_digest())
+        report = report.add(window_report)
+    stored = {"key": _compute_counts_key(data), "report": report.summarize(), "counts": counts, "digests": digests}
+    write_atomically(folder / COUNTS_FILE, json.dumps(stored))
+    return replace(data, report=report, counts=tuple(counts), digests=tuple(digests))
+
+
+def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData | None:
+    """Returns the result of an earlier attempt's `_count_windows`, if it had the same data."""
+    stored = read_json(run.path / COUNTS_FILE)
+    if stored.get("key") != _compute_counts_key(data):
+        return None
+    if (run.path / REJECTED_FILE).is_file():
+        shutil.copyfile(run.path / REJECTED_FILE, folder / REJECTED_FILE)
+    report = DataReport.from_summary(stored["report"])
+    return replace(data, report=report, counts=tuple(stored["counts"]), digests=tuple(stored["digests"]))
+
+
+def _compute_counts_key(data: PreparedData) -> str:
+    settings = data.config.data.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
+    return compute_key(fingerprint_data(data.dataset, data.table), settings)
 
 
 def compute_order_key(config: TrainConfig) -> str:
     """Returns a key that's equal for runs that put the same rows into the same steps."""
     training = config.training
-    return compute_key(get_packing_options(config), training.global_batch_size, training.num_epochs, training.max_steps)
+    return compute_key(
+        config.data.shuffle, config.run.seed, training.global_batch_size, training.num_epochs, training.max_steps
+    )
 
 
 def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
@@ -246,7 +295,7 @@ def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
     config = resolved.config
     assert config.rollout is not None
     use = find_prompt_use(config.rollout, agent_ignores_columns=resolved.agent_ignores_columns)
-    return PromptOptions(config.data.max_seq_len - config.rollout.max_tokens, use)
+    return PromptOptions(config.max_seq_len - config.rollout.max_tokens, use)
 
 
 def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
@@ -292,7 +341,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
                 "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."
             )
         data = replace(data, prompts=prompts)
-    return _add_evaluation(config, data, table, table.weights.sources)
+    return _add_evaluation(data, table)
 
 
 def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, unit: str) -> None:
@@ -301,11 +350,19 @@ def _warn_about_overlap(eval_digests: np.ndarray, train_digests: np.ndarray, uni
         logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
 
 
-def _add_evaluation(config: TrainConfig, data: PreparedData, table: TokenTable, sets: np.ndarray) -> PreparedData:
-    """Adds evaluation rows. sets: see `plan_evaluation`."""
-    if config.objective.is_online:
+def _add_evaluation(data: PreparedData, table: TokenTable) -> PreparedData:
+    if data.config.objective.is_online:
         return replace(data, prompts=table)
-    return replace(data, evaluation=(table, plan_evaluation(data.resolve_auto(config), table.unit_lengths, sets)))
+    check_validation_sets(data.config, table)
+    return replace(data, evaluation=table)
+
+
+def check_validation_sets(config: TrainConfig, table: TokenTable) -> None:
+    """Raises DataError if a dataset in `data.eval` has no usable rows."""
+    for source, count in zip(config.data.eval, table.count_examples(), strict=False):
+        if not count:
+            where = f"data.eval: {format_path(source.path)}"
+            raise DataError(where, "has no usable rows.", "Remove it, or check data.max_rows.")
 
 
 def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:

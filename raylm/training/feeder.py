@@ -1,8 +1,8 @@
 """Streams data to the workers: an actor on the driver's node prepares every window after the first during training.
 
-When a worker starts a window, it requests the next. The feeder reads (data/tokenization/window_reader.py), checks,
-shuffles and packs it once for all workers, and keeps it in its own node's object store, so losing a worker node loses
-no data. A window depends only on its epoch and number, so the feeder can restart safely.
+When a worker starts a window, it requests the next. The feeder reads (data/tokenization/window_reader.py) and checks
+it once for all workers, and keeps it in its own node's object store, so losing a worker node loses no data. A window
+depends only on its number, so the feeder can restart safely.
 """
 
 import json
@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
-from raylm.data.batching.sampler import Window, WindowStart
 from raylm.data.batching.split import HeldOutRows
 from raylm.data.tokenization.report import DataReport
+from raylm.data.tokenization.table import TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset
 from raylm.errors import DataError
-from raylm.runs.run_dir import REJECTED_FILE, RunDir
+from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.training.datasets import (
     PreparedData,
@@ -33,7 +33,6 @@ from raylm.training.datasets import (
     warn_about_unused_content,
 )
 from raylm.training.job import WorkerJob
-from raylm.training.run_length import get_packing_options
 from raylm.training.worker.data import WorkerData
 from raylm.utils.cluster import get_results, quiet_ray, require_ray, start_actor
 from raylm.utils.files import write_atomically
@@ -58,7 +57,7 @@ def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
     with ExitStack() as stack:
         if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
             stack.callback(lambda: data.write_summary(job.run, collect_reports(job.run, data.report)))
-        fetch_window = stack.enter_context(run_feeder(job, data)) if data.order.needs_feeder else None
+        fetch_window = stack.enter_context(run_feeder(job, data)) if data.needs_feeder else None
         yield WorkerData(data.table, data.order, fetch_window, data.evaluation, data.prompts)
 
 
@@ -78,8 +77,8 @@ class FeederJob:
     digests: tuple[str, ...] = ()
 
 
-class WindowPlanner:
-    """Reads, checks, shuffles and packs windows. Stores the report of each window that the driver has not read."""
+class WindowChecker:
+    """Reads and checks windows. Stores the report of each window that the driver has not read."""
 
     def __init__(self, job: FeederJob) -> None:
         self._job = job
@@ -91,11 +90,11 @@ class WindowPlanner:
         self._reported_drops = {source.path for source in first_sources if source.drops_many_tokens}
         job.run.windows.mkdir(exist_ok=True)
 
-    def prepare(self, epoch: int, number: int) -> Window:
+    def prepare(self, number: int) -> TokenTable:
         """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
         table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
-        if job.first_report and number:
+        if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
         report.check_malformed(job.config.data.on_bad_row, _SKIP_ROW)
@@ -103,8 +102,7 @@ class WindowPlanner:
             reports = (report for earlier, report in self._reports.items() if earlier <= number)
             self._check_total(reduce(DataReport.add, reports, job.first_report), number)
         self._check_unchanged(number, table.compute_digest())
-        options = get_packing_options(job.config)
-        return Window(table, options.plan_window(table.unit_lengths, table.weights, epoch=epoch, window=number))
+        return table
 
     def _warn(self, number: int, report: DataReport) -> None:
         """Logs what no earlier window has shown."""
@@ -128,7 +126,8 @@ class WindowPlanner:
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
             problem = "produced different tokens this time, possibly because an image has changed or cannot be read."
-            remedy = f"Restore the files. To accept them, delete {file}; the run may then repeat or skip rows."
+            records = f"{file} and {self._job.run.path / COUNTS_FILE}" if self._job.digests else file
+            remedy = f"Restore the files. To accept them, delete {records}; the run may then repeat or skip rows."
             raise DataError(f"data.train, window {number + 1}", problem, remedy)
         if not file.is_file():
             write_atomically(file, digest)
@@ -154,33 +153,32 @@ class Feeder:
 
     def __init__(self) -> None:
         quiet_ray()
-        self._planner: WindowPlanner | None = None
+        self._checker: WindowChecker | None = None
         self._thread = ThreadPoolExecutor(1, "raylm-feeder")
         self._lock = threading.Lock()
-        self._windows: dict[tuple[int, int], Future[ObjectRef[Window]]] = {}
+        self._windows: dict[int, Future[ObjectRef[TokenTable]]] = {}
 
-    def get(self, job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> "list[ObjectRef[Window]]":
+    def get(self, job: "list[ObjectRef[FeederJob]]", number: int) -> "list[ObjectRef[TokenTable]]":
         """Returns a window's object ref, wrapped in a list so that Ray doesn't resolve it. Raises DataError."""
-        key = (epoch, number)
         with self._lock:
-            future = self._windows.pop(key, None) or self._thread.submit(self._publish, job[0], epoch, number)
-            self._windows[key] = future
+            future = self._windows.pop(number, None) or self._thread.submit(self._publish, job[0], number)
+            self._windows[number] = future
             if len(self._windows) > _NUM_KEPT:
                 del self._windows[next(iter(self._windows))]
         if future.exception():  # the next request tries again
             with self._lock:
-                if self._windows.get(key) is future:
-                    del self._windows[key]
+                if self._windows.get(number) is future:
+                    del self._windows[number]
         return [future.result()]
 
-    def _publish(self, job_reference: "ObjectRef[FeederJob]", epoch: int, number: int) -> "ObjectRef[Window]":
+    def _publish(self, job_reference: "ObjectRef[FeederJob]", number: int) -> "ObjectRef[TokenTable]":
         import ray
 
-        if self._planner is None:
+        if self._checker is None:
             job = ray.get(job_reference)
             log_actor_to_events(job.run.path, "feeder")
-            self._planner = WindowPlanner(job)
-        return ray.put(self._planner.prepare(epoch, number))
+            self._checker = WindowChecker(job)
+        return ray.put(self._checker.prepare(number))
 
 
 @contextmanager
@@ -197,20 +195,19 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:
-        start = max(job.read_window_start(), WindowStart(window=1))  # the driver has the first window
-        feeder.get.remote(references, start.epoch, start.window)
+        feeder.get.remote(references, job.read_window_start().window or 1)  # the workers have the first window
         yield partial(_fetch_window, feeder, references)
     finally:
         ray.kill(feeder)
 
 
-def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", epoch: int, number: int) -> Window:
+def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", number: int) -> TokenTable:
     """Returns a window from the feeder. Raises DataError, and errors of Ray if the feeder is lost repeatedly."""
     import ray
 
-    def fetch() -> Window:
-        (references,) = get_results([feeder.get.remote(job, epoch, number)])
-        window: Window = ray.get(references[0])
+    def fetch() -> TokenTable:
+        (references,) = get_results([feeder.get.remote(job, number)])
+        window: TokenTable = ray.get(references[0])
         return window
 
     for _ in range(_MAX_RETRIES):

@@ -25,9 +25,8 @@ def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
         optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
     return replace_auto(
         config.model_copy(update={"data": data, "optimizer": optimizer}),
-        batch_size=stored["training"]["global_batch_size"],
+        global_batch_size=stored["training"]["global_batch_size"],
         num_epochs=stored["training"]["num_epochs"],
-        packing=stored["data"]["packing"],
     )
 
 

@@ -4,19 +4,21 @@ Later stages all use the ResolvedRun, so a new file in a folder or a new commit 
 `resolve` also runs the checks that need no heavy imports.
 """
 
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.data import SourceConfig
+from raylm.config.data import AUTO_CHUNK_LEN, SourceConfig
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
-from raylm.models.folder import find_exported_model, locate_model, resolve_model_folder
+from raylm.models.folder import find_exported_model, locate_model, read_config_json, resolve_model_folder
 from raylm.models.lora.files import adopt_adapter_settings
+from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.training.checks.settings import check_settings
@@ -76,11 +78,23 @@ def resolve(
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    config = pins.pin_models(config)
+    config = resolve_lengths(pins.pin_models(config))
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
     return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits)
+
+
+def resolve_lengths(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with `data.max_seq_len=auto` fitted to the contexts of the model and its teacher."""
+    if config.data.max_seq_len != "auto":
+        return config
+    model = config.model
+    lengths = [config.max_seq_len, _read_context(model.path, model.revision) * (model.rope.factor if model.rope else 1)]
+    if teacher := config.objective.teacher:
+        lengths.append(_read_context(teacher, config.objective.teacher_revision))
+    chosen = {"max_seq_len": int(min(lengths)), "chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN}
+    return config.model_copy(update={"data": config.data.model_copy(update=chosen)})
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
@@ -131,6 +145,11 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
     if config.lora.adapter:
         sections["lora"] = adopt_adapter_settings(config.lora)
     return config.model_copy(update=sections)
+
+
+def _read_context(path: str, revision: str | None) -> float:
+    folder = resolve_model_folder(path, revision, needs_weights=False)
+    return get_max_positions(read_config_json(folder, revision)) or math.inf
 
 
 def _make_absolute(path: str | None) -> str | None:

@@ -42,7 +42,7 @@ def digest_scored_rows(config: TrainConfig, data: PreparedData) -> str:
         return _digest_rows(data.prompts)
     if data.evaluation is None:
         return ""
-    table, _ = data.evaluation
+    table = data.evaluation
     dataset_losses = [f"eval/{name}/loss" for name in config.data.eval_names]
     if metric in dataset_losses:
         table = table.take(table.weights.sources == dataset_losses.index(metric))

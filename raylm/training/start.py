@@ -31,7 +31,6 @@ from raylm.training.result import has_all_results, read_end_event
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
 from raylm.training.run_length import (
     describe_steps,
-    warn_about_idle_workers,
     warn_about_run_length,
 )
 from raylm.training.score_name import name_score
@@ -75,13 +74,15 @@ def begin_attempt(
 ) -> WorkerJob:
     """Records a new attempt in the locked run directory, and returns the workers' job. Raises CheckpointError if the
     data doesn't match the attempt that it continues."""
-    config = data.resolve_auto(resolved.config)
+    from raylm.training.passes import warn_about_idle_workers
+
+    config = data.resolve_auto(data.config)
     if choice := describe_choice(resolved.config, config):
         logger.info("auto: chose %s for this dataset", choice)
     resolved = replace(resolved, config=config)
-    logger.info("data.train: %s", describe_steps(data.order, data.table))
+    logger.info("data.train: %s", describe_steps(data.order))
     warn_about_run_length(config, data.order.num_steps)
-    warn_about_idle_workers(config)
+    warn_about_idle_workers(config, data.table, data.order)
     earlier = read_attempts(run.path) if config.training.resume else []
     attempt = _describe_attempt(resolved, point, data, number=len(earlier))
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
@@ -172,6 +173,7 @@ def _make_job(
         steps_per_epoch=data.order.steps_per_epoch,
         start_from=point.checkpoint,
         attempts=(*point.history, replace(attempt, files={})),
+        longest_example=0 if config.objective.is_online else int(data.table.lengths.max(initial=0)),
         reference_caches=make_reference_caches(config, run),
     )
 

@@ -1,12 +1,14 @@
 """Prepares a sweep's data once for all trials, and makes sure that they're all scored on the same rows and tokens."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
+from raylm.training.auto_steps import replace_auto
 from raylm.training.datasets import PreparedData, compute_order_key, prepare_data
 from raylm.training.resolve import ResolvedRun
 from raylm.training.score_name import digest_scored_rows
@@ -26,19 +28,24 @@ class SweepData:
         self._scratch = scratch
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
+        self._batch_size: int | None = None
+        """What `auto` means in all trials, so that a search over the data doesn't also change the batch size."""
         self.scored_rows = ""
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
             data = self._datasets.get(key) or prepare_data(resolved, scratch / key, scratch)
-            self._check_rows(settings, resolved.config, data)
+            if resolved.config.training.global_batch_size == "auto" and not self._batch_size:
+                self._batch_size = data.resolve_auto(resolved.config).training.batch_size
+            self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data
 
     def load(self, settings: Settings, resolved: ResolvedRun, folder: Path, scratch: Path) -> PreparedData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
         key = compute_data_key(resolved.config)
-        if key in self._datasets and (data := self._datasets[key].reuse_for(resolved.config)):
+        resolved = replace(resolved, config=replace_auto(resolved.config, global_batch_size=self._batch_size))
+        if key in self._datasets and not (data := replace(self._datasets[key], config=resolved.config)).needs_counts:
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:
             data = prepare_data(resolved, folder, scratch)
@@ -62,10 +69,10 @@ class SweepData:
 
 
 def compute_data_key(config: TrainConfig) -> str:
-    """Returns a key that's equal for trials with the same tokenized rows and evaluation batches."""
+    """Returns a key that's equal for trials with the same tokenized rows."""
     settings = config.model_dump(mode="json", include={"data"}, exclude={"data": {"shuffle", "cache"}})
     if config.rollout:  # these decide which prompts can be used
         settings |= config.rollout.model_dump(mode="json", include={"max_tokens", "rewards", "environment", "agent"})
     model = config.model
     row_kind = config.objective.spec.row_kind
-    return compute_key(settings, model.path, model.revision, config.training.micro_batch_size, row_kind)[:16]
+    return compute_key(settings, model.path, model.revision, row_kind)[:16]

@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
 from raylm.errors import CheckpointError, RaylmError
+from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
+from raylm.training.auto_steps import replace_auto
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.trial_configs import TrialConfigs
@@ -137,8 +139,11 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:
 def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: TrialReport) -> SweepResult:
     path = configs.sweep_dir / BEST_FILE
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    write_atomically(path, heading + dump_yaml(make_inputs_absolute(configs.merge(trial.settings))))
     run_dir = configs.trial_dir(trial.number)
+    config = make_inputs_absolute(configs.merge(trial.settings))
+    if attempts := read_attempts(run_dir):  # on its own, the trial might choose another batch size than the sweep did
+        config = replace_auto(config, global_batch_size=attempts[-1].settings["training"]["global_batch_size"])
+    write_atomically(path, heading + dump_yaml(config))
     link = RunDir(configs.sweep_dir / BEST_LINK)
     link.path.symlink_to(run_dir.relative_to(configs.sweep_dir))
     result = replace(

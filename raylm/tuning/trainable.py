@@ -173,7 +173,7 @@ class RunningTrial:
                 step=self._step,
                 value=value,
                 progress=100 * self._step / self._job.num_steps,
-                tokens=round(self._step * self._data.order.compute_mean_per_step(self._data.table.lengths)),
+                tokens=round(self._step * self._data.tokens_per_step),
                 time_this_iter_s=time.monotonic() - started,
                 metrics={name: number for name, number in metrics.items() if math.isfinite(number)},
             )

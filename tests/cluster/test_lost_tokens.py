@@ -19,7 +19,6 @@ SETTINGS = {
     "data.max_seq_len": 256,
     "data.piece_bytes": 2**15,
     "data.window_bytes": 2**20,
-    "data.packing": False,
     "data.train": [{"path": "FOLDER/large.jsonl", "weight": 0.01}, {"path": "FOLDER/small.jsonl.gz", "weight": 0.01}],
     "model.path": "FOLDER/model",
     "training.global_batch_size": 16,

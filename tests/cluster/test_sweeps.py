@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 
 @pytest.mark.slow
 def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
-    """A trial holds all CPUs of h2 or h3. The second one has its own batch size, so it runs Ray Data itself."""
+    """A trial holds all CPUs of h2 or h3. Only the second one must count its steps, so it runs Ray Data itself."""
     three = hosts(3)
     share_inputs(three, tiny_model_dir)
     rows = [json.dumps({"text": f"question {number} " + "why " * 9}) for number in range(400)]
@@ -24,12 +24,12 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     streaming = {"piece_bytes": 4096, "window_bytes": 16384, "cache": False}
     base = {
         "model.path": "/mnt/model",
-        "data": {"train": "/mnt/rows.jsonl", "max_seq_len": 64, "packing": False, **streaming},
-        "training": {"num_epochs": 1, "eval_interval_steps": 50},
+        "data": {"train": "/mnt/rows.jsonl", "max_seq_len": 64, **streaming},
+        "training": {"global_batch_size": 1, "max_steps": 400, "eval_interval_steps": 50},
         "data.eval": "/mnt/data.json",
         "cluster.cpus_per_worker": 2,
     }
-    sweep = {"base": base, "space": {"training.global_batch_size": {"choice": [1, 8]}}, "search": "grid"}
+    sweep = {"base": base, "space": {"training.num_epochs": {"choice": [9, 0.125]}}, "search": "grid"}
     (three.shared / "sweep.yaml").write_text(json.dumps(sweep))
     three.start_ray(1, 2, 2, options=NO_DASHBOARD)
     code, output = three.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/tmp/sweep")

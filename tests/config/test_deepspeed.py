@@ -63,9 +63,8 @@ def test_a_file_of_another_trainer_needs_no_other_setting(tmp_path: Path, caplog
     assert build_deepspeed_config(config, hidden_size=4096) == {
         "steps_per_print": None,
         "wall_clock_breakdown": True,
-        "train_batch_size": 8,
         "train_micro_batch_size_per_gpu": 1,
-        "gradient_accumulation_steps": 4,
+        "gradient_accumulation_steps": 1,
         "zero_optimization": {
             "stage": 3,
             "offload_optimizer": {"device": "cpu", "pin_memory": False},
@@ -224,12 +223,6 @@ def follow_advice(hyperparameters: dict[str, Any], *overrides: str) -> TrainConf
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        ({"train_batch_size": 64}, {"training.global_batch_size": 64, "data.packing": False}),
-        ({"train_micro_batch_size_per_gpu": 3}, {"training.global_batch_size": 6}),
-        (
-            {"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5},
-            {"training.global_batch_size": 30, "training.micro_batch_size": 5},
-        ),
         ({"gradient_clipping": 0}, {"optimizer.max_grad_norm": 1e30}),
         (
             {"optimizer": {"type": "Adam", "params": {"lr": 1e-6, "betas": [0.8, 0.9], "eps": 1e-7}}},
@@ -259,3 +252,18 @@ def test_hyperparameters_are_refused_with_advice_that_works(content: dict[str, A
     config = follow_advice(content, "schedule.warmup_ratio=0.1")
     check_optimizer(config.optimizer)
     assert select(config, expected) == expected
+
+
+@pytest.mark.parametrize(
+    ("content", "batch_size"),
+    [
+        ({"train_batch_size": 64}, 64),
+        ({"train_batch_size": 64, "train_micro_batch_size_per_gpu": 4}, 64),
+        ({"train_micro_batch_size_per_gpu": 3}, 6),
+        ({"gradient_accumulation_steps": 4}, 8),
+        ({"gradient_accumulation_steps": 3, "train_micro_batch_size_per_gpu": 5}, 30),
+    ],
+)
+def test_batch_keys_translate_into_the_global_batch_size_only(content: dict[str, int], batch_size: int) -> None:
+    expected = load({"zero_optimization": {"stage": 2}}, f"training.global_batch_size={batch_size}")
+    assert follow_advice(content) == expected

@@ -81,8 +81,9 @@ def test_a_section_replaces_its_short_form() -> None:
         ("data.cache", "no", False),
         ("metrics.tags", "[true, 1.10]", ("true", "1.10")),
         ("training.num_epochs", "3", 3),
-        ("training.num_epochs", "0100", 100),
-        ("training.num_epochs", "1e3", 1000),
+        ("training.num_epochs", "0.5", 0.5),
+        ("training.max_steps", "0100", 100),
+        ("training.max_steps", "1e3", 1000),
         (
             "data.chat_template_kwargs",
             "{a: '1e5', b: 1e5, c: 'true', d: true}",
@@ -160,7 +161,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ("optimizer.learnin_rate=1", "unknown key optimizer.learnin_rate. Did you mean optimizer.learning_rate?"),
         ("trainig.num_epochs=1", "unknown key trainig. Did you mean training?"),
         ("learning_rate=1", "unknown key learning_rate. Did you mean optimizer.learning_rate?"),
-        ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid integer"),
+        ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid number"),
         ("cluster.num_workers=[3, 2]", r"num_workers=[3, 2] must be [min, max]"),
         ("lora.rank=4", "lora section can't be combined with training.method=full"),
         (
@@ -272,13 +273,11 @@ def test_sections_are_frozen() -> None:
 
 
 def test_derived_values() -> None:
-    config = load_config(TrainConfig, BASE, ["cluster.num_workers=2", "training.global_batch_size=12"])
-    assert config.count_gradient_accumulation_steps() == 6
+    config = load_config(TrainConfig, BASE, ["cluster.num_workers=2"])
     assert config.strategy == "ddp"
     assert load_config(TrainConfig, BASE).strategy == "single"
     elastic = load_config(TrainConfig, BASE, ["cluster.num_workers=[1, 3]"])
     assert (elastic.strategy, elastic.cluster.min_workers, elastic.cluster.max_workers) == ("ddp", 1, 3)
-    assert [elastic.count_gradient_accumulation_steps(size) for size in (1, 2, 3)] == [8, 4, 3]
 
 
 def test_generation_needs_prompts() -> None:

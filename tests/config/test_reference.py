@@ -69,6 +69,9 @@ def test_a_setting_is_explained() -> None:
         ("lora.r", "lora.rank"),
         ("epochs", "training.num_epochs"),
         ("data.max_length", "data.max_seq_len"),
+        ("training.micro_batch_size", "training.micro_batch_tokens"),
+        ("training.per_device_train_batch_size", "training.micro_batch_tokens"),
+        ("data.packing", "training.micro_batch_tokens"),
     ],
 )
 def test_names_of_other_tools_are_understood(key: str, suggested: str) -> None:

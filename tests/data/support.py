@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from raylm.config.data import DataConfig
@@ -18,7 +19,7 @@ from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.sources.windows import PiecePart
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.data.tokenization.window_reader import WindowedDataset, WindowReader, open_dataset
 from tests.given_data import build_table
 
@@ -102,6 +103,14 @@ def make_token_table(tokens: Iterable[int]) -> TokenTable:
     """Returns a sequence for each number: 2 to 4 tokens with this id. Its digest is the number too."""
     sequences = ([token] * (2 + token % 3) for token in tokens)
     return build_table({"input_ids": ids, "loss_mask": [True] * len(ids), "digest": ids[0]} for ids in sequences)
+
+
+def make_length_table(lengths: Iterable[int], weights: SourceWeights | None = None) -> TokenTable:
+    """Returns a table without tokens. A length of 0 is another turn of the previous conversation."""
+    sizes = np.fromiter(lengths, np.int32)
+    rows = np.arange(len(sizes))
+    weights = weights or SourceWeights(np.zeros_like(rows), np.ones(1))
+    return TokenTable(sizes, sizes, rows, rows, rows, weights, pa.table({}))
 
 
 def at_once(work: Callable[[], None], count: int = 4) -> None:

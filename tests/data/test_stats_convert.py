@@ -75,8 +75,6 @@ def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:
     assert stats["duplicates"] == 1
     assert stats["duplicate_examples"] == [(f"{source}: line 2", f"{source}: line 1")]
     assert 0 < stats["loss_tokens"] < stats["tokens"]
-    assert stats["packed_rows"] >= 1
-    assert stats["padding"] == pytest.approx(1 - stats["tokens"] / (64 * stats["packed_rows"]), abs=1e-4)
     assert stats["longest"][0] == (f"{source}: line 3", stats["percentiles"]["100%"])
     assert stats["percentiles"]["100%"] > 80, "rows that are too long count too"
     assert "5: 3 used, 1 too_long, 1 malformed" in format_data_stats(stats)[0]
@@ -116,13 +114,12 @@ def test_data_commands_accept_what_data_train_accepts(
 def test_stats_of_pairs(
     tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], objective: tuple[str, ...]
 ) -> None:
-    """A packed sequence has space for both completions, also if only a data file is given."""
+    """The length limit applies to each side, even if only a data file is given."""
     row = {"prompt": "hello", "chosen": "yes " * 12, "rejected": "no " * 12}
     options = (f"model.path={tiny_model_dir}", *objective, "data.max_seq_len=64", "--json")
     assert main(["data", "stats", str(_written(tmp_path / "a.jsonl", row)), *options]) == 0
     stats = json.loads(capsys.readouterr().out)
     assert 64 < stats["tokens"] <= 128
-    assert stats["padding"] == pytest.approx(1 - stats["tokens"] / 128, abs=1e-4)
 
 
 def test_max_rows_limits_each_dataset_and_later_rows_are_not_read(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ def write_training(folder: Path) -> Path:
         "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128, max_position_embeddings=384))},
         "data": {"train": str(data), "system": SYSTEM, "max_seq_len": 384, "piece_bytes": 4096, "window_bytes": 24_000},
         "run": {"dir": str(folder / "run")},
-        "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 2, "precision": "fp32"},
+        "training": {"strategy": "deepspeed", "max_steps": 40, "global_batch_size": 20, "precision": "fp32"},
         "deepspeed": {"stage": 3},
         "optimizer": {"learning_rate": 5e-3},
         "cluster": {"cpus_per_worker": 1},

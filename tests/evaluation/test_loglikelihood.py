@@ -19,6 +19,7 @@ from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.tasks import Question
 from raylm.objectives.load import load_checked
+from tests.objectives.test_load import build_family
 
 TASK = TaskConfig(data="d", prompt="p", choices="c")
 QUESTIONS = [
@@ -61,6 +62,14 @@ def test_choices_that_share_a_question_have_the_likelihoods_of_separate_texts(ti
             assert line["nats"] == -line["log_likelihoods"][1]
 
 
+def test_a_model_that_cannot_pack_scores_each_choice_alone(tmp_path: Path) -> None:
+    model = build_family(tmp_path, "mpt")
+    question = QUESTIONS[0]
+    [line] = _scorer(model).score_questions(TASK, [question])
+    expected = [_expected(model, *text) for text in zip(question.prompts, question.completions, strict=True)]
+    assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-3)
+
+
 def test_a_long_question_is_computed_once_and_apart_from_short_ones(
     tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,7 +77,7 @@ def test_a_long_question_is_computed_once_and_apart_from_short_ones(
     texts = [[1] * 99 + [2], [4, 4], [1] * 99 + [3]]
     sequences = [TokenSequence(np.array(ids), np.array(ids) > 1) for ids in texts]
     passes = _scorer(tiny_model_dir)._plan_passes(sequences)
-    assert [(planned.members.tolist(), planned.computed_tokens) for planned in passes] == [([1], 2), ([0, 2], 101)]
+    assert [(planned.members.tolist(), planned.cost) for planned in passes] == [([1], 2), ([0, 2], 101)]
 
 
 def test_the_previous_model_is_freed_before_the_next_one_loads(

@@ -121,7 +121,7 @@ def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> lis
 
 
 def test_the_host_waits_for_the_gpu_once_in_a_step(process: Ranks, model: Path, tmp_path: Path) -> None:
-    """To read the loss and the gradient norm, before the weights change. Each step has four micro-batches."""
+    """To read the loss and the gradient norm, before the weights change. Each step has several micro-batches."""
     [found] = process.run(1, waits_of_steps, model, tmp_path)
     assert [times for _, times in found] == [2], found
 

@@ -92,7 +92,7 @@ def test_adapters_on_experts(rank: int, compiles: bool, published: Callable[[str
 def test_attention(attention: str, package: str | None, tmp_path: Path) -> None:
     if package:
         pytest.importorskip(package)
-    unpacked = ["data.packing=false"] if attention in ("sdpa", "eager") else []
+    unpacked = ["training.micro_batch_tokens=1"] if attention in ("sdpa", "eager") else []
     precision = "bf16" if package or attention == "varlen" else "fp32"
     _assert_same_losses(tmp_path, unpacked, [f"model.attention={attention}"], Rows(), precision)
 

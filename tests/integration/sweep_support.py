@@ -19,6 +19,7 @@ def write_sweep(folder: Path, model: Path, data: Path, evaluation: Path, **setti
             "data": {"train": str(data), "eval": str(evaluation), "max_seq_len": 64},
             "training": {
                 "global_batch_size": 4,
+                "micro_batch_tokens": 64,
                 "num_epochs": 9,
                 "max_steps": 12,
                 "eval_interval_steps": 3,

@@ -48,7 +48,7 @@ class Dies(Callback):
 @pytest.fixture
 def config(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> TrainConfig:
     settings = [f"data.train={write_dataset(PAIRS)}", f"training.max_steps={NUM_STEPS}", "metrics.report_to=[]"]
-    settings += ["checkpoint.interval_steps=2", "checkpoint.asynchronous=false"]
+    settings += ["training.global_batch_size=4", "checkpoint.interval_steps=2", "checkpoint.asynchronous=false"]
     return make_config(tiny_model_dir, tmp_path / "run", *settings)
 
 
@@ -122,11 +122,11 @@ def test_a_damaged_checkpoint(config: TrainConfig, keep_last: int) -> None:
 @pytest.mark.parametrize("step", [1, 3])
 def test_too_little_memory(config: TrainConfig, step: int) -> None:
     """The run continues with each setting that the error names, or the error says that it needs a new run."""
-    config = load_config(TrainConfig, config, {"training.micro_batch_size": 2})
+    config = load_config(TrainConfig, config, {"training.micro_batch_tokens": 128})
     with pytest.raises(TrainingError, match="memory") as caught:
         train(config, callbacks=[Fails(step, torch.OutOfMemoryError("CUDA out of memory."))])
     continuing, _, _ = caught.value.remedy.partition("new run")
-    changes = {"training.micro_batch_size": "1", "training.gradient_checkpointing": "true"}
+    changes = {"training.micro_batch_tokens": "64", "training.gradient_checkpointing": "true"}
     assert set(re.findall(r"\b(?:training|data|optimizer)\.\w+", continuing)) == {*changes, "training.resume"}
     follow(caught.value, config, *map("=".join, changes.items()))
 

@@ -151,7 +151,6 @@ class Case:
         settings |= self.define_objects()
         settings |= {
             "data.train": str(self.data),
-            "data.packing": False,
             "checkpoint": {"interval_steps": 2, "keep_last": 9},
         }
         settings["training"] = {"max_steps": NUM_STEPS, "global_batch_size": 2, **training}

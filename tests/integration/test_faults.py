@@ -27,7 +27,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any) -> dict[str, Any]:
         "model.path": str(tiny_model_dir),
         "data.train": str(write_dataset(PAIRS)),
         "data.max_seq_len": 64,
-        "training": {"num_epochs": 12, "global_batch_size": 4, "precision": "fp32"},
+        "training": {"num_epochs": 12, "global_batch_size": 4, "micro_batch_tokens": 64, "precision": "fp32"},
         "optimizer.learning_rate": 1e-3,
         "checkpoint.interval_steps": 3,
         "metrics.report_to": [],

@@ -52,6 +52,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
         },
         "run.dir": str(folder / "run"),
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
+        "training.micro_batch_tokens": 128,
         "checkpoint": {"interval_steps": 1, "keep_last": 9},
         "optimizer.learning_rate": 1e-2,
         "metrics.report_to": [],

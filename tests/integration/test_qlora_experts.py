@@ -61,7 +61,7 @@ def test_ranks_take_the_steps_of_one_process(
 ) -> None:
     """In each step, a rank has an empty micro-batch."""
     model = build_published("qwen3_moe", tmp_path / "model", num_experts=num_experts)
-    common = [*QLORA, f"training.global_batch_size={world_size + 1}"]
+    common = [*QLORA, f"training.global_batch_size={world_size + 1}", "training.micro_batch_tokens=1"]
     expected = run_in_process(make_config(model, tmp_path / "one", *common), Rows())
     config = make_config(model, tmp_path / "ranks", *common, *settings, f"cluster.num_workers=[1,{world_size}]")
     lines = pool.run(world_size, train_rank, config, Rows())[0]
@@ -157,7 +157,7 @@ def test_with_fsdp_a_rank_needs_memory_for_its_share_of_the_experts(model: Path,
 
 def plan(config: TrainConfig, precision: str, tokens: int) -> Memory:
     module, _ = build_meta_module(config, precision)
-    sizes = {"tokens": tokens, "loss_tokens": tokens, "sequences": 1, "limit_bytes": 0}
+    sizes = {"tokens": tokens, "loss_tokens": tokens, "sequences": 1, "limit_bytes": 0, "accumulated": False}
     [memory] = estimate_memory_by_strategy(module, config, precision=precision, on_gpu=True, alternatives=(), **sizes)
     return memory
 
@@ -169,9 +169,7 @@ def test_planned_bytes_are_those_of_a_pass(
     """With all 16 experts in one part, their dequantized copy is most of the peak."""
     monkeypatch.setattr(quantized, "MAX_DEQUANTIZED_ELEMENTS", experts_per_part * 2 * 512 * 64)
     model = build_published("qwen3_moe", tmp_path / "model", num_experts=16, moe_intermediate_size=512)
-    config = make_config(
-        model, tmp_path, *QLORA, "training.global_batch_size=1", "training.gradient_checkpointing=true"
-    )
+    config = make_config(model, tmp_path, *QLORA, "training.gradient_checkpointing=true")
     module = load_module(config, CPU, "fp32").train()
     rows = Rows()
     batch = rows.batch([int(rows.lengths.argmax())])

@@ -1,7 +1,6 @@
 """Rows with images on a Ray cluster, and the example in examples/vision."""
 
 import json
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,12 +10,12 @@ from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.batching.passes import PassOptions
+from raylm.data.batching.passes import Pass, PassOptions, plan_passes
 from raylm.data.batching.prefetch import BatchReader
 from raylm.data.batching.reader import StepReader, StepRows
-from raylm.data.batching.sampler import PackingOptions, plan_run
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.table import gather_sequences
+from raylm.data.tokenization.table import gather_examples, gather_sequences
 from raylm.data.tokenization.window_reader import tokenize_files
 from raylm.errors import DataError
 from raylm.training.checks.run import check_run
@@ -39,7 +38,7 @@ def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp
     table, report = tokenize_files(section.train, section, source)
     assert report.used == 12
     assert not any((tmp_path / "cache/tokens").iterdir())
-    plan = plan_run(table.lengths, PackingOptions(64, True, True, 0), num_epochs=1, global_batch_size=2)
+    plan = BatchOrder(global_batch_size=2, num_steps=6, steps_per_epoch=(6,))
     batches = list(StepReader(table, plan).iter_steps())
     asked = [json.loads(line)["images"] for line in data.read_text().splitlines()]
     for batch in batches:
@@ -47,10 +46,13 @@ def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp
         assert [image.partition(" ")[2] for image in gather_sequences(table, batch.rows).images] == names
     assert sum(len(batch.rows) for batch in batches) == 12
     reader = BatchReader(ModelConfig(path=str(vision_model_dir)))
-    plan_passes = partial(StepRows.plan_passes, micro_batch_size=2, options=PassOptions(128))
-    read = [batch for [batch] in reader.read(batches, plan_passes)]
+
+    def plan_step(step: StepRows) -> list[Pass]:
+        return plan_passes(gather_examples(step.table, step.rows), PassOptions(128))
+
+    read = [batch for [batch] in reader.read(batches, plan_step)]
     assert [batch.step for batch in read] == list(range(len(batches))), "threads keep the order"
     assert sum(batch.images["pixel_values"].shape[1] for batch in read if batch.images) == sum(map(len, asked))
     (tmp_path / asked[0][0]).unlink()
     with pytest.raises(DataError, match=r" cannot be read: there is no such file"):
-        list(reader.read(batches, plan_passes))
+        list(reader.read(batches, plan_step))

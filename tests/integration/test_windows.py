@@ -38,7 +38,7 @@ def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
         "data.window_bytes": 3200,
         "data.cache": str(tmp_path / "cache"),
         "run.dir": str(tmp_path / "run"),
-        "training.global_batch_size": 4,
+        "training.global_batch_size": 14,
         "training.max_steps": NUM_STEPS,
         "training.precision": "fp32",
         "metrics.report_to": [],
@@ -60,10 +60,9 @@ def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
     files = [write_rows(tmp_path / "own.jsonl", labeled), write_rows(tmp_path / "general.jsonl", general)]
     settings |= {
         "data.train": list(map(str, files)),
-        "data.max_seq_len": 256,
         "data.piece_bytes": 2**21,
         "data.window_bytes": sum(file.stat().st_size for file in files) // 4 + 1,
-        "training.global_batch_size": 2,
+        "training.global_batch_size": 14,
         "training.max_steps": None,
         "training.num_epochs": 1,
         "optimizer.learning_rate": 5e-3,
@@ -129,7 +128,7 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
 @pytest.mark.timeout(1200)
 def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[str, Any], tmp_path: Path) -> None:
     settings |= {"cluster.cpus_per_worker": 1, "checkpoint": {"interval_steps": 28, "keep_last": 9}}
-    settings |= {"training.global_batch_size": 12, "data.max_seq_len": 32}
+    settings |= {"training.global_batch_size": 20, "training.micro_batch_tokens": 32}
     with raylm.connect(num_cpus=5):
         result = in_process.train(settings)
         assert (result.data["num_windows"], result.data["used"]) == (4, 200)

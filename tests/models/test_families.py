@@ -21,7 +21,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.models.load import check_chunked_attention, load_model
 from raylm.models.lora.apply import add_lora
-from raylm.objectives.module import LossModule, verify_model_outputs
+from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
 from raylm.optim.build import build_optimizer
 from raylm.training.callbacks.lisa import Lisa
 from raylm.training.step import train_step
@@ -317,17 +317,17 @@ REFUSED = {
         r"attends across the boundaries of packed sequences",  # with Transformers 5.27, eager attention works
     ),
     "stablelm": ({}, r"attends across the boundaries of packed sequences.*Set model\.attention=eager"),
-    "bloom": ({}, r"attends across the boundaries of packed sequences.*Set data\.packing=false"),
+    "bloom": ({}, r"attends across the boundaries of packed sequences.*Use another model"),
 }
 
 
 @pytest.mark.parametrize("family", REFUSED)
-def test_other_families_are_refused_with_a_setting_that_works(family: str) -> None:
+def test_other_families_need_eager_attention_or_cannot_pack(family: str) -> None:
     settings, message = REFUSED[family]
     module = LossModule(_model(family, settings)).eval()
     with pytest.raises(ModelError, match=message) as refusal:
         verify_model_outputs(module, family, packing=True)
-    if "attention=eager" in refusal.value.remedy:
+    if not isinstance(refusal.value, PackingError):
         module.model.config._attn_implementation = "eager"
         verify_model_outputs(module, family, packing=True)
 

@@ -7,10 +7,8 @@ from typing import Any
 import pytest
 import torch
 
-from raylm.config.load import load_config
 from raylm.config.shared import ModelConfig, RopeConfig
-from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, ModelError
+from raylm.errors import ModelError
 from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.rope import get_max_positions, scale_rope
 
@@ -128,10 +126,3 @@ def test_models_that_cannot_be_scaled_are_refused() -> None:
         scale_rope(GPT2Config(), section, "m")
     with pytest.raises(ModelError, match="for each layer type"):
         scale_rope(Gemma3TextConfig(), section, "m")
-
-
-def test_dynamic_scaling_is_refused_for_packed_rows() -> None:
-    base: Any = {"model.path": "m", "data.train": "d.json", "model.rope.type": "dynamic", "model.rope.factor": 2}
-    with pytest.raises(ConfigError, match="depend on a batch's longest sequence"):
-        load_config(TrainConfig, {}, base)
-    assert load_config(TrainConfig, {}, {**base, "data.packing": False}).model.rope is not None

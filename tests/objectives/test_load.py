@@ -14,6 +14,8 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import load_model
+from raylm.objectives.load import freeze_model, load_checked
+from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.rewards import ModelScorer, RolloutGroup
 from raylm.training.checks.run import check_run
 from tests.conftest import PAIRS
@@ -28,6 +30,7 @@ ROLES = {
 }
 SIZES: dict[str, Any] = {"vocab_size": 287, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
 PROMPT = json.dumps({"prompt": "hello", "columns": {}})
+UNPACKED = "training.micro_batch_tokens=1"
 CUSTOM_CODE = """
 from transformers import AutoModel, LlamaConfig, LlamaForCausalLM, LlamaForSequenceClassification, LlamaModel
 
@@ -122,13 +125,31 @@ def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_pat
 
 
 @pytest.mark.parametrize("family", ["mpt", "bloom"])
-def test_a_teacher_that_reads_other_sequences_needs_rows_without_packing(
+def test_a_teacher_that_reads_other_sequences_gets_one_per_pass(
     tiny_model_dir: Path, tmp_path: Path, family: str
 ) -> None:
     teacher = build_family(tmp_path / family, family)
-    with pytest.raises(ModelError, match=rf"{family}: .* across the boundaries .* Set data.packing=false"):
-        distill(tiny_model_dir, teacher, tmp_path / "packed")
-    assert distill(tiny_model_dir, teacher, tmp_path / "single", "data.packing=false") > 0
+    expected = distill(tiny_model_dir, teacher, tmp_path / "single", UNPACKED)
+    assert expected > 0
+    assert distill(tiny_model_dir, teacher, tmp_path / "default") == pytest.approx(expected, rel=1e-6)
+
+
+def test_a_policy_that_reads_other_sequences_gets_one_per_pass(tmp_path: Path) -> None:
+    model = build_family(tmp_path / "mpt", "mpt")
+    expected = run_in_process(make_config(model, tmp_path / "single", "training.max_steps=1", UNPACKED), Rows())
+    lines = run_in_process(make_config(model, tmp_path / "default", "training.max_steps=1"), Rows())
+    for metric in ("train/loss", "train/grad_norm"):
+        assert lines[0][metric] == pytest.approx(expected[0][metric], rel=1e-6)
+
+
+@pytest.mark.parametrize(("max_seq_len", "packs"), [(256, True), (257, False)])
+def test_dynamic_rope_packs_only_within_the_original_context(
+    tiny_model_dir: Path, tmp_path: Path, max_seq_len: int, packs: bool
+) -> None:
+    rope = ["model.rope.type=dynamic", "model.rope.factor=2", f"data.max_seq_len={max_seq_len}"]
+    use = make_policy_use(make_config(tiny_model_dir, tmp_path, *rope))
+    module = load_checked(use, CPU, "fp32", lambda model: freeze_model(model, "fp32")).module
+    assert (module.packs_sequences, module.shares_prefixes) == (packs, packs)
 
 
 def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) -> None:
@@ -139,9 +160,10 @@ def test_a_teacher_gets_the_attention_that_the_policy_would_get(tmp_path: Path) 
     assert distill(model, model, tmp_path / "run") == pytest.approx(0, abs=1e-5)
 
 
-def test_the_completions_of_a_pair_share_a_micro_batch_also_without_packing(tmp_path: Path) -> None:
-    model = build_family(tmp_path / "bloom", "bloom")
-    config = make_config(model, tmp_path / "run", "objective.name=simpo", "data.packing=false")
+@pytest.mark.parametrize("pass_tokens", [1, 64])
+def test_pairs_are_refused_if_the_model_cannot_keep_their_sides_apart(tmp_path: Path, pass_tokens: int) -> None:
+    model = build_family(tmp_path / "mpt", "mpt")
+    config = make_config(model, tmp_path / "run", "objective.name=simpo", f"training.micro_batch_tokens={pass_tokens}")
     with pytest.raises(ModelError, match=r"across the boundaries .* Use another model"):
         run_in_process(config, PairRows())
 

@@ -17,12 +17,12 @@ from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig, PolicyGradientSettings
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, RolloutInputs
+from raylm.data.batching.passes import PassOptions
 from raylm.data.schema import IGNORE_INDEX
 from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
-from raylm.training.run_length import get_pass_options
 
 VOCABULARY = 6
 WIDTH = 5
@@ -164,6 +164,7 @@ def config_of(name: str, *overrides: str) -> TrainConfig:
     base = {
         "model.path": "m",
         "data": {"train": "p", "max_seq_len": 16},
+        "training.micro_batch_tokens": 16,
         "objective.name": name,
         "rollout": {"rewards": "a.py:f", "max_tokens": 4, "num_generations": 3},
     }
@@ -173,7 +174,7 @@ def config_of(name: str, *overrides: str) -> TrainConfig:
 def build_batches(
     table: pa.Table, config: TrainConfig, *, rank: int = 0, world_size: int = 1, shares_prefixes: bool = False
 ) -> list[PackedBatch]:
-    options = get_pass_options(config, shares_prefixes=shares_prefixes, world_size=world_size)
+    options = PassOptions(config.training.pass_tokens, shares_prefixes=shares_prefixes, world_size=world_size)
     return build_step_batches(table, 0, config, options, rank=rank)
 
 
@@ -258,10 +259,10 @@ def test_all_ranks_get_the_same_number_of_micro_batches(world_size: int) -> None
         ([5, 5, 6], True, [13, 13]),  # an agent has sent another prompt
     ],
 )
-def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
+def test_a_micro_batch_computes_no_more_tokens_than_its_limit(
     name: str, first_tokens: list[int], shares_prefixes: bool, expected: list[int]
 ) -> None:
-    """Prompts of 10 tokens, completions of 1 to 3, and packed sequences of 16."""
+    """Prompts of 10 tokens, completions of 1 to 3, and passes of 16."""
     rows = [
         row | {"prompt_ids": [token] * 10, "completion_ids": [100 + row["sample"]] * len(row["completion_ids"])}
         for row, token in zip(make_round([[1, 0, 0]]).to_pylist(), first_tokens, strict=True)
@@ -274,11 +275,11 @@ def test_a_micro_batch_computes_no_more_tokens_than_a_row_has(
 
 @pytest.mark.parametrize(("num_rollouts", "expected"), [(64, [64]), (65, [64, 1])])
 def test_equal_rollouts_are_limited_by_their_labels(num_rollouts: int, expected: list[int]) -> None:
-    """Sequences of 44 + 1 tokens, and packed sequences of 64. Any number of them are only 45 computed tokens."""
+    """Sequences of 44 + 1 tokens, and passes of 64. Any number of them are only 45 computed tokens."""
     one_token = {"completion_ids": [100], "log_probs": [-1.0], "weights_steps": [0]}
     first = make_round([[1, 0]]).to_pylist()[0] | one_token | {"prompt_ids": [5] * 44}
     rows = [first | {"sample": sample, "reward": float(sample == 0)} for sample in range(num_rollouts)]
-    config = config_of("grpo", "data.max_seq_len=64")
+    config = config_of("grpo", "data.max_seq_len=64", "training.micro_batch_tokens=64")
     table = pa.Table.from_pylist(rows, ROLLOUT_SCHEMA)
     batches = build_batches(table, config, shares_prefixes=True)
     assert [len(batch.seq_lengths) for batch in batches] == expected

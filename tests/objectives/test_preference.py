@@ -190,7 +190,7 @@ SETTINGS = ("objective.name=dpo", "training.num_epochs=1", "optimizer.learning_r
 def test_a_resumed_run_is_bit_equal_and_computes_no_reference_again(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = (*SETTINGS, "checkpoint.interval_steps=1", "checkpoint.keep_last=99")
+    settings = (*SETTINGS, "training.global_batch_size=6", "checkpoint.interval_steps=1", "checkpoint.keep_last=99")
     config = make_config(tiny_model_dir, tmp_path / "straight", *settings)
     lines = run_in_process(config, ROWS)
     assert lines[0]["train/loss"] == pytest.approx(math.log(2), abs=1e-4)

@@ -215,7 +215,8 @@ def online_config(model: Path, folder: Path, functions: Path, *overrides: str) -
     (folder / "prompts.json").write_text(json.dumps(rows))
     rollout = (f"rollout.rewards={functions}:thinks", "rollout.num_generations=2", "rollout.max_tokens=8")
     template = "data.template='Question: {input_text} Answer: <think>\n'"
-    data = (f"data.train={folder}/prompts.json", "data.max_seq_len=128", template, "training.global_batch_size=2")
+    data = (f"data.train={folder}/prompts.json", "data.max_seq_len=128", template)
+    data += ("training.global_batch_size=2", "training.micro_batch_tokens=128")
     return make_config(model, folder / "run", "objective.name=grpo", *rollout, *data, *overrides)
 
 
@@ -240,7 +241,7 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     source = TokenizerSource(config.model.path, "tiny")
     table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
     engine = Engine()
-    steps = StepReader(table, plan_order(config, table.lengths, None))
+    steps = StepReader(table, plan_order(config, table))
     return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, steps, [engine], table), engine
 
 

@@ -43,7 +43,7 @@ def test_a_new_setting_is_protected(section: str) -> None:
     [
         "optimizer.learning_rate=0.1 optimizer.learning_rates.norm=0.1 optimizer.weight_decay=0.5 schedule.name=linear",
         "optimizer.max_grad_norm=2 training.max_steps=9 training.num_epochs=2",
-        "cluster.num_workers=2 training.strategy=fsdp fsdp.cpu_offload=true training.micro_batch_size=2",
+        "cluster.num_workers=2 training.strategy=fsdp fsdp.cpu_offload=true training.micro_batch_tokens=2048",
         "training.precision=fp32 model.attention=eager rollout.engine.dtype=float32 training.check_gradients=false",
         "data.on_bad_row=quarantine data.max_bad_ratio=1 rollout.max_unscored_ratio=1 checkpoint.metric=train/loss",
         "data.eval=other.jsonl training.evals_per_epoch=2 rollout.agent=agent.py:run rollout.timeout_s=9",

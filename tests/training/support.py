@@ -1,10 +1,9 @@
-"""Runs trainings without Ray, on data that is already packed."""
+"""Runs trainings without Ray, on data that is already tokenized."""
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pytest
@@ -13,10 +12,11 @@ import torch
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
+from raylm.data.batching.passes import PassOptions, plan_passes
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.cache import Cache
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
@@ -25,6 +25,7 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import open_state, read_meta
 from raylm.runs.checkpoints.state import Piece
 from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
+from raylm.training.auto_steps import choose_steps
 from raylm.training.fingerprint import fingerprint_inputs
 from raylm.training.job import Report, WorkerJob
 from raylm.training.launch.export_task import export_trained_model
@@ -33,14 +34,13 @@ from raylm.training.worker.main import train_worker
 from tests.given_data import GivenData, build_table
 
 CPU = torch.device("cpu")
-ONE_PASS = "training.micro_batch_size=4"
-"""Computes each step of `make_config` in one pass instead of four, which is faster. Only for a single rank."""
+ONE_PASS = "training.micro_batch_tokens=1024"
+"""Computes each step of `make_config` in one pass per rank instead of about four, which is faster."""
 
 
-def find_sequences(order: BatchOrder, step: int, position: int, size: int = 1) -> tuple[int, np.ndarray]:
-    """Returns the epoch and the sequences of a part of a step, in a run with one window."""
-    found = StepReader(cast(TokenTable, None), order).get_step(step)
-    return found.epoch, found.rows[found.packed_sizes[:position].sum() : found.packed_sizes[: position + size].sum()]
+def find_sequences(order: BatchOrder, step: int, rows: "Rows") -> np.ndarray:
+    """Returns the indices of a step's rows."""
+    return StepReader(rows.to_table(), order).get_step(step).rows
 
 
 class Rows:
@@ -53,14 +53,11 @@ class Rows:
         self.lengths = np.array([len(ids) for ids in self.ids], np.int32)
 
     def stream(self, plan: BatchOrder, micro: int, *, rank: int = 0, world: int = 1) -> Iterable[PackedBatch]:
-        """Yields the micro-batches of one rank, as the data packs them."""
-        per_step = math.ceil(plan.global_batch_size / micro)
-        for step in range(plan.num_steps):
-            for number in range(per_step):
-                if (step * per_step + number) % world == rank:
-                    size = min(micro, plan.global_batch_size - number * micro)
-                    epoch, sequences = find_sequences(plan, step, number * micro, size)
-                    yield replace(self.batch(sequences), step=step, eval_set=epoch)
+        """Yields one rank's micro-batches, of up to `micro` x 64 tokens each."""
+        options = PassOptions(64 * micro, world_size=world)
+        for step in StepReader(self.to_table(), plan).iter_steps():
+            for planned in plan_passes(gather_examples(step.table, step.rows), options)[rank::world]:
+                yield replace(self.batch(step.rows[planned.members]), step=step.step, eval_set=step.epoch)
 
     def batch(self, rows: Iterable[int]) -> PackedBatch:
         """Returns some rows as one micro-batch."""
@@ -109,7 +106,7 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
         "model": {"path": str(model)},
         "data": {"train": "unused.json", "max_seq_len": 64},
         "run": {"dir": str(run_dir)},
-        "training": {"num_epochs": 2, "global_batch_size": 4, "precision": "fp32"},
+        "training": {"num_epochs": 2, "global_batch_size": 16, "micro_batch_tokens": 64, "precision": "fp32"},
         "optimizer": {"learning_rate": 1e-2, "weight_decay": 0.01},
         "export": {"enabled": False},
     }
@@ -128,7 +125,8 @@ def load_module(config: TrainConfig, device: torch.device, precision: str) -> Lo
 
 def make_plan(config: TrainConfig, rows: Rows) -> BatchOrder:
     """Returns the plan of a run on `rows`."""
-    return plan_order(config, rows.lengths, None)
+    table = rows.to_table()
+    return plan_order(choose_steps(config, table), table)
 
 
 def run_in_process(
@@ -150,7 +148,9 @@ def run_in_process(
     steps after which it is killed."""
     from raylm.runs.metrics import read_metrics
 
-    plan = make_plan(config, rows)
+    table = rows.to_table()
+    config = choose_steps(config, table)
+    plan = plan_order(config, table)
     run = RunDir(Path(config.run.dir))
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / MARKER).touch()
@@ -165,7 +165,7 @@ def run_in_process(
     job = replace(job, is_trial=is_trial, attempts=attempts)
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
-        data = GivenData(rows.to_table(), plan, evaluation_batches=evaluation, on_read=on_read, rollouts=rollouts)
+        data = GivenData(table, plan, evaluation_batches=evaluation, on_read=on_read, rollouts=rollouts)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raylm.models.greedy.MAX_TOKENS", 4)  # full samples take longer than the training
             result = train_worker(

@@ -13,20 +13,20 @@ from raylm.data.batching.reader import StepReader
 from raylm.errors import DataError
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.datasets import PreparedData, prepare_data
-from raylm.training.feeder import Feeder, FeederJob, WindowPlanner, collect_reports
+from raylm.training.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
 from tests.training.support import make_config
 
 NUM_ROWS = 200
 TOO_LONG = {"prompt": "q", "completion": "a b " * 11}
-Start = Callable[..., tuple[PreparedData, WindowPlanner]]
+Start = Callable[..., tuple[PreparedData, WindowChecker]]
 
 
 @pytest.fixture
 def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     """Prepares a run over five windows of about 40 consecutive rows. Its argument has the rows to replace, by line."""
 
-    def start(replaced: Mapping[int, object], *settings: str) -> tuple[PreparedData, WindowPlanner]:
+    def start(replaced: Mapping[int, object], *settings: str) -> tuple[PreparedData, WindowChecker]:
         rows = [replaced.get(line, {"prompt": f"q{line}", "completion": "a"}) for line in range(1, NUM_ROWS + 1)]
         file = tmp_path / "rows.jsonl"
         file.write_text("".join(f"{json.dumps(row):<119}\n" for row in rows))
@@ -36,7 +36,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
         (tmp_path / REJECTED_FILE).unlink(missing_ok=True)
         data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
         assert (len(data.dataset.windows), data.report.rows) == (5, 40)
-        return data, WindowPlanner(FeederJob(config, RunDir(tmp_path), data.dataset, data.held_out, data.report))
+        return data, WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, data.held_out, data.report))
 
     return start
 
@@ -49,13 +49,13 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
     ],
 )
 def test_a_row_that_stops_a_run_stops_it_at_its_window(start: Start, row: object, message: str) -> None:
-    _, planner = start({130: row})
-    planner.prepare(0, 1)
-    planner.prepare(0, 2)
+    _, checker = start({130: row})
+    checker.prepare(1)
+    checker.prepare(2)
     with pytest.raises(DataError, match=message):
-        planner.prepare(0, 3)
-    _, planner = start({130: row}, "data.on_bad_row=quarantine")
-    assert len(planner.prepare(0, 3).table.lengths) == 39
+        checker.prepare(3)
+    _, checker = start({130: row}, "data.on_bad_row=quarantine")
+    assert len(checker.prepare(3).lengths) == 39
 
 
 def test_unused_content_of_a_later_window_is_reported_once(
@@ -64,8 +64,8 @@ def test_unused_content_of_a_later_window_is_reported_once(
     """Other `columns` could not continue the run."""
     row = {"prompt": "q", "completion": "a", "context": "This is a text that the model should see first."}
     monkeypatch.setattr("raylm.data.sources.rows.NUM_FIRST_ROWS", 40)
-    _, planner = start(dict.fromkeys(range(121, 201), row), "data.piece_bytes=4800")
-    assert [len(planner.prepare(0, number).table.lengths) > 0 for number in range(1, 5)] == [True] * 4
+    _, checker = start(dict.fromkeys(range(121, 201), row), "data.piece_bytes=4800")
+    assert [len(checker.prepare(number).lengths) > 0 for number in range(1, 5)] == [True] * 4
     assert caplog.text.count("does not use the column context") == 1
     assert caplog.text.count("not used for training: the column context") == 1
 
@@ -77,44 +77,42 @@ def test_a_changed_image_stops_the_run_at_its_window(vision_model_dir: Path, tmp
     data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
     job = FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report, data.digests)
     last = len(data.dataset.windows) - 1
-    images = [
-        image for row in WindowPlanner(job).prepare(0, last).table.stored["images"].to_pylist() for image in row or ()
-    ]
+    images = [image for row in WindowChecker(job).prepare(last).stored["images"].to_pylist() for image in row or ()]
     assert last
-    WindowPlanner(job).prepare(1, last)
+    WindowChecker(job).prepare(last)
     Image.new("RGB", (32, 32), "pink").save(images[0].partition(" ")[2])
     with pytest.raises(DataError, match=f"window {last + 1}: produced different tokens this time"):
-        WindowPlanner(job).prepare(1, last)
+        WindowChecker(job).prepare(last)
 
 
 @pytest.mark.parametrize("num_bad", [24, 25])
 def test_the_ratio_of_bad_rows_is_that_of_all_windows_so_far_also_after_a_restart(start: Start, num_bad: int) -> None:
     """24 of 120 rows are exactly data.max_bad_ratio, although they are more than half of their window."""
     replaced = dict.fromkeys(range(81, 81 + num_bad), TOO_LONG)
-    start(replaced)[1].prepare(0, 1)
+    start(replaced)[1].prepare(1)
     _, restarted = start(replaced)
     if num_bad == 24:
-        assert len(restarted.prepare(0, 2).table.lengths) == 16
+        assert len(restarted.prepare(2).lengths) == 16
     else:
         with pytest.raises(DataError, match=r"25 of 120 rows are rejected.*raise data\.max_bad_ratio"):
-            restarted.prepare(0, 2)
+            restarted.prepare(2)
 
 
 def test_tokens_that_later_windows_drop_give_one_warning(start: Start, caplog: pytest.LogCaptureFixture) -> None:
-    _, planner = start(dict.fromkeys(range(81, 91), TOO_LONG))
-    planner.prepare(0, 1)
+    _, checker = start(dict.fromkeys(range(81, 91), TOO_LONG))
+    checker.prepare(1)
     assert "are dropped" not in caplog.text
     for number in (2, 3, 4):
-        planner.prepare(0, number)
+        checker.prepare(number)
     assert caplog.text.count("rows.jsonl are dropped") == 1
 
 
 def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_path: Path) -> None:
     replaced = {3: TOO_LONG, 50: {"messages": []}, 199: TOO_LONG}
-    for windows in ([(0, 1), (0, 2)], [(0, 2), (0, 3), (0, 4), (1, 0), (1, 1)]):
-        data, planner = start(replaced, "data.on_bad_row=quarantine")
-        for epoch, number in windows:
-            planner.prepare(epoch, number)
+    for windows in ([1, 2], [2, 3, 4, 1]):
+        data, checker = start(replaced, "data.on_bad_row=quarantine")
+        for number in windows:
+            checker.prepare(number)
         report = collect_reports(RunDir(tmp_path), data.report)
     assert (report.rows, report.used, report.rejected_by_reason) == (200, 197, {"too_long": 2, "malformed": 1})
     rejected = [json.loads(line)["line"] for line in (tmp_path / REJECTED_FILE).read_text().splitlines()]
@@ -124,11 +122,11 @@ def test_each_window_counts_once_in_all_epochs_and_attempts(start: Start, tmp_pa
 @pytest.mark.parametrize("is_back", [True, False])
 def test_a_failed_read_ahead_is_retried_when_the_window_is_needed(start: Start, tmp_path: Path, is_back: bool) -> None:
     """The requests pass through the feeder, which must not remember the failure either."""
-    data, planner = start({}, "data.cache=false")
+    data, checker = start({}, "data.cache=false")
     assert data.order
     feeder = Feeder()
-    feeder._publish = lambda _job, epoch, number: planner.prepare(epoch, number)  # without the object store
-    reader = StepReader(data.table, data.order, lambda epoch, number: feeder.get([None], epoch, number)[0])
+    feeder._publish = lambda _job, number: checker.prepare(number)  # without the object store
+    reader = StepReader(data.table, data.order, lambda number: feeder.get([None], number)[0])
     away = (tmp_path / "rows.jsonl").rename(tmp_path / "away")
     reader.get_step(0)
     (read_ahead,) = reader._next.values()
@@ -152,11 +150,12 @@ def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_w
     settings = [datasets, "data.window_bytes=525", "training.num_epochs=null", "training.max_steps=99"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
-    planner = WindowPlanner(FeederJob(config, RunDir(tmp_path), data.dataset, None, None))
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None))
+    windows = [data.table, *map(checker.prepare, range(1, 12))]
     by_epoch = []
     for epoch in (0, 1):
-        windows = [planner.prepare(epoch, number) for number in range(12)]
-        origins = np.concatenate([table.views.origins[plan.sequences] for table, plan in windows])
+        orders = [data.order.list_examples(table, epoch=epoch, window=number) for number, table in enumerate(windows)]
+        origins = np.concatenate([table.views.origins[order] for table, order in zip(windows, orders, strict=True)])
         by_epoch.append(origins["index"][origins["file"] == 1].tolist())
     assert [len(indices) for indices in by_epoch] == [3, 3]
     assert sorted(by_epoch[0] + by_epoch[1]) == list(range(6))
@@ -165,10 +164,22 @@ def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_w
 def test_no_window_trains_on_the_prompt_of_a_held_out_row(start: Start) -> None:
     """The last window repeats the prompts of the first one."""
     copies = {160 + line: {"prompt": f"q{line}", "completion": "b"} for line in range(1, 41)}
-    data, planner = start(copies, "data.eval_ratio=0.2")
+    data, checker = start(copies, "data.eval_ratio=0.2")
     assert data.evaluation
-    held_out = data.evaluation[0]
-    tables = [planner.prepare(1, number).table for number in range(5)]
+    held_out = data.evaluation
+    tables = [data.table, *map(checker.prepare, range(1, 5))]
     assert len(tables[0].lengths) == len(tables[4].lengths) == 40 - len(held_out.lengths)
     assert not any(np.isin(table.prompts, held_out.prompts).any() for table in tables)
-    assert np.array_equal(tables[0].digests, data.table.digests)
+
+
+@pytest.mark.parametrize(("max_steps", "expected"), [(4, False), (5, True)])
+def test_a_run_within_its_first_window_needs_no_feeder(start: Start, max_steps: int, expected: bool) -> None:
+    data, _ = start({}, "training.global_batch_size=10", f"training.max_steps={max_steps}")
+    assert data.needs_feeder == expected
+
+
+def test_a_window_must_have_the_tokens_that_were_counted(start: Start, tmp_path: Path) -> None:
+    data, _ = start({})
+    checker = WindowChecker(FeederJob(data.config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
+    with pytest.raises(DataError, match=r"window 2: produced different tokens.*counts\.json"):
+        checker.prepare(1)

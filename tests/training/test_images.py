@@ -94,7 +94,7 @@ def test_packed_rows_equal_rows_alone(vision_model_dir: Path, rows: PictureRows,
 
 def test_only_steps_without_images_share_prefixes(vision_model_dir: Path, rows: PictureRows, tmp_path: Path) -> None:
     """Different images have the same tokens. The last four rows have none."""
-    settings = ("data.packing=false", "data.shuffle=false", "training.num_epochs=1")
+    settings = ("training.global_batch_size=4", "data.shuffle=false", "training.num_epochs=1")
     shared, plain = (
         run_in_process(make_config(vision_model_dir, tmp_path / name, *settings, f"model.attention={name}"), rows)
         for name in ("segments", "eager")
@@ -104,7 +104,7 @@ def test_only_steps_without_images_share_prefixes(vision_model_dir: Path, rows: 
 
 
 def test_a_resumed_run_is_equal_bit_for_bit(vision_model_dir: Path, rows: PictureRows, tmp_path: Path) -> None:
-    options = ("checkpoint.interval_steps=1", "data.max_seq_len=128")
+    options = ("checkpoint.interval_steps=1", "training.micro_batch_tokens=128")
     whole = make_config(vision_model_dir, tmp_path / "whole", *options)
     lines = run_in_process(whole, rows)
     last = max((tmp_path / "whole" / "checkpoints").glob("step-*"))
@@ -126,7 +126,7 @@ def test_ranks_without_images_take_part(
     pool: Ranks, vision_model_dir: Path, rows: PictureRows, tmp_path: Path, strategy: list[str]
 ) -> None:
     """Two ranks take the steps of one process, also if only one of them has an image."""
-    options = ["data.packing=false", "training.vision_tower=true", "training.global_batch_size=2"]
+    options = ["training.vision_tower=true", "training.global_batch_size=2"]
     options += ["training.num_epochs=1"]
     alone = run_in_process(make_config(vision_model_dir, tmp_path / "alone", *options), rows)
     options += [f"training.strategy={strategy[0]}", *strategy[1:], "cluster.num_workers=2"]

@@ -216,6 +216,6 @@ def test_engines_get_the_settings_of_the_model(check: Check, tiny_model_dir: Pat
             "rope_parameters": {"rope_type": "linear", "factor": 2, "rope_theta": 10000},
         },
     }
-    dynamic = ["model.rope.type=dynamic", "model.rope.factor=2", "data.packing=false"]
+    dynamic = ["model.rope.type=dynamic", "model.rope.factor=2"]
     with pytest.raises(ConfigError, match="vLLM's frequencies would differ"):
         check(tiny_model_dir, *ONLINE, f"objective.teacher={tiny_model_dir}", *dynamic)

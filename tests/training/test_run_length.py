@@ -1,19 +1,15 @@
 """The number of steps of a run, and warnings about it."""
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
-import numpy as np
 import pytest
 
-from raylm.data.tokenization.table import TokenTable
-from raylm.training.run_length import StepCounter, describe_steps, estimate_order, plan_order, warn_about_run_length
+from raylm.training.run_length import describe_steps, estimate_order, plan_order, warn_about_run_length
+from tests.data.support import make_length_table
 from tests.training.support import make_config
 
-LENGTHS = np.full(24, 64, np.int32)
-"""Each sequence fills a row, so an epoch has 6 steps of 4 examples."""
-TABLE = cast(TokenTable, SimpleNamespace(unit_lengths=LENGTHS, weights=None))
+TABLE = make_length_table([64] * 96)
+"""An epoch has 6 steps of 16 examples."""
 
 
 @pytest.mark.parametrize(
@@ -28,14 +24,22 @@ TABLE = cast(TokenTable, SimpleNamespace(unit_lengths=LENGTHS, weights=None))
 )
 def test_max_steps_without_num_epochs_repeats_the_data(settings: list[str], steps: int) -> None:
     config = make_config(Path("m"), Path("r"), *settings)
-    plan = plan_order(config, LENGTHS, None)
+    plan = plan_order(config, TABLE)
     assert plan.num_steps == steps
-    assert describe_steps(plan, TABLE) == f"6 steps per epoch, about 4 examples per step, {steps} steps in total"
+    assert describe_steps(plan) == f"6 steps per epoch, 16 examples per step, {steps} steps in total"
 
 
 @pytest.mark.parametrize(
     ("num_epochs", "max_steps", "is_estimated", "steps"),
-    [("null", 50, True, 50), (2, 18, True, 18), (2, 19, False, 19), (2, 50, False, 36), (2, "null", False, 36)],
+    [
+        ("null", 50, True, 50),
+        (2, 18, True, 18),
+        (2, 19, False, 19),
+        (2, 50, False, 36),
+        (2, "null", False, 36),
+        (0.5, 4, True, 4),
+        (0.5, 12, False, 9),
+    ],
 )
 def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_first(
     num_epochs: int | str, max_steps: int | str, is_estimated: bool, steps: int
@@ -45,14 +49,9 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
     order = estimate_order(config, TABLE, num_windows=3)
     assert (order is not None) == is_estimated
     if order is None:
-        counter = StepCounter(config, TABLE)
-        counter.add(TABLE)
-        counter.add(TABLE)
-        order = counter.build_order()
+        order = plan_order(config, TABLE, scale=3)
     about = "about " if is_estimated else ""
-    assert (
-        describe_steps(order, TABLE) == f"{about}18 steps per epoch, about 4 examples per step, {steps} steps in total"
-    )
+    assert describe_steps(order) == f"{about}18 steps per epoch, 16 examples per step, {steps} steps in total"
     assert sum(order.steps_per_epoch) >= steps
 
 
@@ -60,14 +59,13 @@ def test_the_steps_of_several_windows_are_counted_only_if_the_epochs_may_end_fir
     ("settings", "steps", "warning"),
     [
         (
-            ["data.packing=false"],
+            [],
             9,
-            "The run has only 9 steps, so the model won't learn much. Lower training.global_batch_size (4), or raise ",
+            "The run has only 9 steps, so the model won't learn much. Lower training.global_batch_size (16), or raise ",
         ),
-        (["training.global_batch_size=1", "training.micro_batch_size=1"], 9, "much. Set data.packing=false, so that"),
-        (["training.global_batch_size=1", "training.micro_batch_size=1", "data.packing=false"], 9, "much. Raise "),
+        (["training.global_batch_size=1"], 9, "much. Raise "),
         ([], 20, ""),
-        (["training.num_epochs=3"], 12, "Set data.packing=false, so that training.global_batch_size (4) counts rows"),
+        (["training.num_epochs=2.5"], 12, "or raise training.num_epochs (2.5)."),
         (["training.num_epochs=10"], 50, ""),
         (["training.max_steps=3"], 3, ""),
         (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
@@ -82,3 +80,14 @@ def test_short_runs_and_long_warm_ups_are_reported(
     warn_about_run_length(make_config(Path("m"), Path("r"), *settings), steps)
     assert warning in caplog.text
     assert bool(caplog.text) == bool(warning)
+
+
+@pytest.mark.parametrize(("epochs", "steps", "num_begun"), [(0.001, 1, 1), (0.5, 5, 1), (1.1, 11, 2), (2.25, 23, 3)])
+def test_a_fraction_of_an_epoch_is_rounded_up_to_whole_steps(epochs: float, steps: int, num_begun: int) -> None:
+    order = plan_order(make_config(Path("m"), Path("r"), f"training.num_epochs={epochs}"), make_length_table([8] * 150))
+    assert (order.num_steps, order.steps_per_epoch) == (steps, (10,) * num_begun)
+
+
+def test_max_steps_plans_no_epoch_it_never_reaches() -> None:
+    order = plan_order(make_config(Path("m"), Path("r"), "training.num_epochs=9", "training.max_steps=7"), TABLE)
+    assert (order.num_steps, order.steps_per_epoch) == (7, (6, 6))

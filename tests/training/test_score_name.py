@@ -23,7 +23,7 @@ REWARD = ["data.eval=a.jsonl", "rollout.rewards=named_reward.py:score", "rollout
 GROWN = {"a": [*CHATS, chat("why?", "yes")]}
 CASES = {
     "more rows": ([], GROWN, [], False),
-    "other order and batches": ([], {"a": CHATS[::-1]}, ["training.micro_batch_size=2"], True),
+    "other order and batches": ([], {"a": CHATS[::-1]}, ["training.micro_batch_tokens=128"], True),
     "other labels": ([], {"b": [{"input_ids": [5, 6, 7], "labels": [-100, -100, 7]}]}, [], False),
     "other direction": ([], {}, ["checkpoint.mode=max"], False),
     "its own dataset": (["checkpoint.metric=eval/a/loss"], GROWN, [], False),

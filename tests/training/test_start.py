@@ -14,6 +14,7 @@ import torch
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.tokenization.window_reader import WindowReader
 from raylm.errors import CheckpointError, RunDirError
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import CheckpointMeta
@@ -48,7 +49,8 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
 def begin(resolved: ResolvedRun) -> WorkerJob:
     with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
         point = check_resume(resolved, run)
-        return begin_attempt(resolved, run, point, prepare_data(resolved, run.start, scratch), Resources())
+        data = prepare_data(resolved, run.start, scratch, resumed_run=run if point.checkpoint else None)
+        return begin_attempt(resolved, run, point, data, Resources())
 
 
 @pytest.fixture
@@ -117,10 +119,28 @@ def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_pa
     write_rows(tmp_path / "rows.jsonl", "hello", 160)
     job = start(data)
     stored = load_config(TrainConfig, job.run.path / "config.yaml")
-    assert (stored.training.global_batch_size, stored.training.num_epochs, stored.data.packing) == (2, 3, False)
+    assert (stored.training.global_batch_size, stored.training.micro_batch_tokens) == (2, 1024)
+    assert stored.training.num_epochs == pytest.approx(2.5, abs=0.3 if data else 0), "the first window is a sample"
     save(job, 1)
-    resumed = start(data, RESUME, {"cluster.num_workers": 3})
-    assert job.num_steps == resumed.num_steps == 240
+    resumed = start(data, RESUME, {"cluster.num_workers": 3, "training.micro_batch_tokens": 32})
+    assert job.num_steps == resumed.num_steps == round(80 * stored.training.num_epochs)
+
+
+def test_a_resumed_run_does_not_count_its_windows_again(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "rows.jsonl"
+    write_rows(file, "hello", 160)
+    file.write_text(file.read_text().replace('"hello 2"', f'"{"7" * 80}"').replace("hello 150", "8" * 80))
+    settings = {"data.window_bytes": 2000, "data.shuffle": False, "training.global_batch_size": 2}
+    job = start(settings, {"training.num_epochs": 1})
+    save(job, 1)
+    monkeypatch.setattr(WindowReader, "read_all", lambda *_, **__: pytest.fail("the other windows were read"))
+    for epochs in (1, 2):
+        assert start(settings, RESUME, {"training.num_epochs": epochs}).num_steps == 79 * epochs
+        rejected = (job.run.path / "rejected.jsonl").read_text().splitlines()
+        assert [json.loads(line)["line"] for line in rejected] == [3, 151]
+        assert json.loads((job.run.path / "data.json").read_text())["used"] == 158
 
 
 def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:

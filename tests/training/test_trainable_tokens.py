@@ -99,7 +99,7 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
     model = extended_model(tmp_path, tied=tied)
     run = tmp_path / "run"
     rows = rows_with_new_tokens(model)
-    settings = ["training.max_steps=2", "training.micro_batch_size=1", "schedule.name=constant"]
+    settings = ["training.max_steps=2", "training.micro_batch_tokens=64", "schedule.name=constant"]
     config = _config(model, run, "trainable_tokens", *settings)
     run_in_process(config, rows)
     plan = make_plan(config, rows)
@@ -114,17 +114,14 @@ def test_the_update_is_that_of_adamw_on_the_rows_alone(tmp_path: Path, tied: boo
         full.setdefault(HEAD, full[EMBEDDING])
         total = torch.zeros(())
         count = 0
-        for place in range(4):
-            for sequence in find_sequences(plan, step, place)[1]:
-                ids = rows.ids[sequence]
-                mask = rows.masks[sequence]
-                tokens = torch.tensor(ids.astype(np.int64))[None]
-                logits = torch.func.functional_call(
-                    reference, full, (), {"input_ids": tokens}, tie_weights=False
-                ).logits
-                target = torch.tensor(np.where(mask[1:], ids[1:], -100).astype(np.int64))
-                total = total + cross_entropy(logits[0, :-1], target, reduction="sum")
-                count += int(mask[1:].sum())
+        for sequence in find_sequences(plan, step, rows):
+            ids = rows.ids[sequence]
+            mask = rows.masks[sequence]
+            tokens = torch.tensor(ids.astype(np.int64))[None]
+            logits = torch.func.functional_call(reference, full, (), {"input_ids": tokens}, tie_weights=False).logits
+            target = torch.tensor(np.where(mask[1:], ids[1:], -100).astype(np.int64))
+            total = total + cross_entropy(logits[0, :-1], target, reduction="sum")
+            count += int(mask[1:].sum())
         (total / count).backward()
         torch.nn.utils.clip_grad_norm_(parts.values(), 1.0)
         optimizer.step()

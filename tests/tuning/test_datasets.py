@@ -26,12 +26,12 @@ NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
         ("data.loss_on", ["assistant", "all"], {"metric": "eval/piqa/accuracy"}, True),
         ("data.system", ["a", "b"], {}, False),
         ("evaluation.limit", [1, 2], {"metric": "eval/piqa/accuracy"}, False),
-        ("data.packing", [True, False], {}, True),
+        ("training.micro_batch_tokens", [1, 128], {}, True),
         ("data.train_ratio", [0.5, 1], HELD_OUT, True),
         ("data.sample", [0.3, 0.9], HELD_OUT, False),
         ("training.global_batch_size", [2, 4], NO_EVALUATION, False),
         ("training.global_batch_size", [2, 4], {}, True),
-        ("training.micro_batch_size", [1, 2], NO_EVALUATION, True),
+        ("training.micro_batch_tokens", [64, 128], NO_EVALUATION, True),
         ("run.seed", [0, 1], HELD_OUT, True),
     ],
 )
@@ -68,3 +68,26 @@ def test_a_trial_gets_the_held_out_rows_and_fails_if_its_own_differ(sweep: dict[
     unchecked = {"data.eval_ratio": 0.6}
     with pytest.raises(ConfigError, match="different rows or tokens"):
         data.load(unchecked, configs.check_trial(configs.build(0, unchecked), unchecked), tmp_path / "trial", tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "batch_sizes"),
+    [
+        ("data.train_ratio", [1, 0.25], [4, 4]),  # a quarter of the rows would get 1 on its own
+        ("training.global_batch_size", ["auto", 2, 8], [4, 2, 8]),
+    ],
+)
+def test_trials_share_one_auto_batch_size_unless_it_is_searched(
+    key: str,
+    values: list[object],
+    batch_sizes: list[int],
+    sweep: dict[str, Any],
+    write_dataset: WriteDataset,
+    tmp_path: Path,
+) -> None:
+    rows = write_dataset([(f"question {number}", "yes") for number in range(300)], "many.json")
+    sweep["base"] |= {"data.train": str(rows), "training.global_batch_size": "auto"}
+    samples = load_sweep(sweep | {"space": {key: {"choice": values}}}).check()
+    data = SweepData(samples, tmp_path)
+    orders = {settings[key]: data.load(settings, run, tmp_path / "trial", tmp_path).order for settings, run in samples}
+    assert [orders[value].global_batch_size for value in values] == batch_sizes

@@ -77,7 +77,7 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
     for trial in trials:
         data = datasets.load({}, resolve(trial), tmp_path / "trial", tmp_path)
         assert data.evaluation
-        validation_digests.add(data.evaluation[0].compute_digest())
+        validation_digests.add(data.evaluation.compute_digest())
         trained[trial.data.train_ratio, trial.run.seed] = set(data.table.stored["index"].to_pylist())
     assert len(validation_digests) == 1
     assert all(trained[0.25, seed] < trained[0.5, seed] < trained[1, seed] for seed in (0, 1, 2))

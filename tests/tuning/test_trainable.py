@@ -54,7 +54,7 @@ def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(sta
     ("overrides", "steps", "reason"),
     [
         ({"training.eval_interval_steps": None, "checkpoint.interval_steps": 1}, [4], ""),
-        ({"training.eval_interval_steps": None, "training.evals_per_epoch": 3, "data.packing": False}, [3, 4], ""),
+        ({"training.eval_interval_steps": None, "training.evals_per_epoch": 3}, [3, 4], ""),
         ({"metric": "train/loss", "checkpoint.interval_steps": 3}, [3, 4], ""),
         ({"training.max_time_s": 1e-9}, [1], TIME_LIMIT),
         ({"mode": "max", "training.early_stopping_patience": 1, "training.max_steps": 8}, [2, 4], NO_IMPROVEMENT),

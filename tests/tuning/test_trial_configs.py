@@ -60,7 +60,7 @@ def test_the_advice_for_a_deepspeed_file_gives_trials_and_best_yaml_the_same_bat
     settings["base"] |= dict(setting.split("=") for setting in caught.value.remedy.split("`")[1].split())
     trial_configs = make_trial_configs(settings)
     for config in (*(run.config for _, run in trial_configs.check()), trial_configs.merge({})):
-        assert (config.training.global_batch_size, config.training.micro_batch_size) == (16, 2)
+        assert (config.training.global_batch_size, config.training.micro_batch_tokens) == (16, "auto")
 
 
 def test_trials_keep_the_date_on_which_the_sweep_started(
@@ -195,9 +195,9 @@ def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any])
     """Also those that depend on another setting."""
     space = {
         "training.global_batch_size": {"choice": [*range(2, 20, 2)]},
-        "training.micro_batch_size": {"choice": [1, 2, 0], "when": {"training.global_batch_size": 8}},
+        "training.micro_batch_tokens": {"choice": [64, 128, 0], "when": {"training.global_batch_size": 8}},
     }
-    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_size=0: .*greater"):
+    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_tokens=0: .*greater"):
         make_trial_configs({**settings, "space": space}).check()
 
 

@@ -47,9 +47,9 @@ def test_other_texts_stay(text: str) -> None:
 def test_messages_about_settings_hide_them_too() -> None:
     with pytest.raises(ConfigError) as caught:
         load_config(
-            TrainConfig, {"model.path": "m", "data.train": "d", "data.packing": "https://host/a?signature=s3cret"}
+            TrainConfig, {"model.path": "m", "data.train": "d", "data.shuffle": "https://host/a?signature=s3cret"}
         )
-    assert "packing='https://host/a?REMOVED' is not valid" in str(caught.value)
+    assert "shuffle='https://host/a?REMOVED' is not valid" in str(caught.value)
 
 
 def test_a_configuration_read_back_asks_for_the_full_url(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from raylm.data.batching.packing import join_sequences
 from raylm.data.batching.passes import MIN_SAVING
 from raylm.data.prefix_tree import PrefixTree, build_prefix_tree
 from raylm.data.schema import IGNORE_INDEX
@@ -113,9 +112,14 @@ def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray], *
 
     as_tree: whether to compute shared prefixes once. The model must support it (`LossModule.shares_prefixes`).
     """
+    if not input_ids:
+        return make_empty_batch()
     # NumPy computes all values. Operations of PyTorch on such small tensors would halve the speed of reading.
-    ids, labels, lengths = (column.astype(np.int64) for column in join_sequences(input_ids, loss_masks).values())
+    ids = np.concatenate(input_ids, dtype=np.int64)
+    lengths = np.array([len(sequence) for sequence in input_ids], np.int64)
     positions = np.arange(len(ids)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
+    has_loss = np.concatenate(loss_masks) & (positions > 0)  # nothing predicts a sequence's first token
+    labels = np.roll(np.where(has_loss, ids, IGNORE_INDEX), -1)
     return PackedBatch(
         input_ids=torch.from_numpy(ids[None]),
         position_ids=torch.from_numpy(positions[None]),
@@ -127,8 +131,8 @@ def collate(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray], *
 
 
 def make_empty_batch() -> PackedBatch:
-    """Returns a batch with one token and no label."""
-    return collate([], [])
+    """Returns a batch with one token and no label, for a rank that only takes part in collectives."""
+    return collate([np.zeros(1, np.int32)], [np.zeros(1, bool)])
 
 
 def append_sequences(batch: PackedBatch, others: PackedBatch) -> PackedBatch:

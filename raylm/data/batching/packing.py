@@ -1,115 +1,32 @@
-"""Best-fit packing of tokenized sequences into packed sequences of a maximum length.
+"""Packs items into forward passes, and arranges the passes in rounds of one per rank.
 
-A packed sequence contains complete sequences, and attention never crosses a boundary (models/attention/packed.py). The
-plan depends only on (lengths, seed, epoch): tokens are read when they are needed, and any position of any epoch can be
-read directly. The cost is a sort per group and a little unused space. Concatenating and splitting would fill every
-packed sequence but cut conversations.
-
-Some chat templates turn a conversation into one sequence per turn. These are packed as one unit, so that they land in
-the same step and can share their history. The plan is the same for a model that can't share: its workers just need more
-passes (passes.py).
+An item has a size, which counts against a pass's token limit, and a cost, which includes its attention. Ranks wait for
+each other, so a round takes as long as its costliest pass.
 """
 
+import heapq
+import math
 from bisect import bisect_left, insort
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from itertools import chain
-from math import ceil
 
 import numpy as np
 
-from raylm.data.schema import IGNORE_INDEX
-from raylm.data.tokenization.table import SourceWeights
 
-PACKED_TOGETHER = 4096
-"""Number of sequences packed as a group. Larger groups waste less space, while smaller ones shuffle better."""
+def pack_rounds(sizes: np.ndarray, costs: np.ndarray, *, capacity: int, world_size: int) -> list[list[int]]:
+    """Returns each pass's items. Uses no more rounds than best-fit packing, and balances the passes within a round.
 
-
-@dataclass(frozen=True, slots=True)
-class EpochPlan:
-    """The sequences that make up each packed sequence of an epoch.
-
-    sequences: (n,) int64 indices of sequences, in the order of the packed sequences.
-    offsets: (packed sequences + 1,) int64. Packed sequence i contains sequences[offsets[i]:offsets[i + 1]].
+    Args:
+        sizes: (n,) in tokens. An item above `capacity` gets a pass to itself.
+        costs: (n,) in tokens.
+        capacity: The limit on a pass's total size.
+        world_size: The number of passes in a round.
     """
-
-    sequences: np.ndarray
-    offsets: np.ndarray
-
-    @property
-    def num_packed_sequences(self) -> int:
-        """Number of packed sequences in the epoch."""
-        return len(self.offsets) - 1
-
-
-def plan_epoch(
-    lengths: np.ndarray,
-    *,
-    max_seq_len: int,
-    packing: bool,
-    shuffle: bool,
-    seed: int,
-    epoch: int,
-    weights: SourceWeights | None = None,
-) -> EpochPlan:
-    """Plans an epoch's packed sequences. Each sequence is used once, unless its weight says otherwise.
-
-    lengths: (n,) see `TokenTable.unit_lengths`. A unit longer than max_seq_len is a packed sequence of its own.
-    The result depends only on the arguments.
-    """
-    rng = np.random.default_rng([seed, epoch])
-    starts = np.flatnonzero(lengths)
-    units = np.arange(len(starts))
-    if weights is not None:
-        units = _repeat_by_weight(replace(weights, sources=weights.sources[starts]), seed, epoch)
-    order = rng.permutation(units) if shuffle else units
-    plan = EpochPlan(order, np.arange(len(order) + 1))
-    if packing:
-        plan = _pack_in_groups(order, lengths[starts], max_seq_len, rng if shuffle else None)
-    return _expand_units(plan, np.append(starts, len(lengths)))
-
-
-def _expand_units(plan: EpochPlan, boundaries: np.ndarray) -> EpochPlan:
-    """Turns a plan of units into a plan of sequences. Unit u has the sequences boundaries[u]:boundaries[u + 1]."""
-    sizes = np.diff(boundaries)[plan.sequences]
-    offsets = np.append(0, sizes.cumsum())
-    sequences = np.arange(offsets[-1]) + np.repeat(boundaries[plan.sequences] - offsets[:-1], sizes)
-    return EpochPlan(sequences, offsets[plan.offsets])
-
-
-def _pack_in_groups(
-    order: np.ndarray, lengths: np.ndarray, max_seq_len: int, rng: np.random.Generator | None
-) -> EpochPlan:
-    """Packs PACKED_TOGETHER units at a time. rng: shuffles each group's packed sequences."""
-    sequences = [np.zeros(0, np.int64)]
-    sizes = [np.zeros(1, np.int64)]
-    for start in range(0, len(order), PACKED_TOGETHER):
-        group = order[start : start + PACKED_TOGETHER]
-        packed = pack_best_fit(lengths[group], max_seq_len)
-        bin_order = rng.permutation(len(packed)) if rng else range(len(packed))
-        bins = [packed[index] for index in bin_order]
-        sizes.append(np.fromiter(map(len, bins), np.int64, len(bins)))
-        sequences.append(group[np.fromiter(chain.from_iterable(bins), np.int64, len(group))])
-    return EpochPlan(np.concatenate(sequences).astype(np.int64), np.cumsum(np.concatenate(sizes)))
-
-
-def _repeat_by_weight(weights: SourceWeights, seed: int, epoch: int) -> np.ndarray:
-    """Returns each sequence as often as the epoch uses it.
-
-    For the fraction of a weight, an epoch uses the next part of one permutation of the dataset, which starts again at
-    its end. So two epochs of weight 0.5 use each sequence once, and any epoch can be planned without the earlier ones.
-    A window continues the rounding of those before it, so that a dataset with few rows in each also gets its weight.
-    """
-    repeats = np.floor(weights.by_source).astype(np.int64)[weights.sources]
-    for source, weight in enumerate(weights.by_source.tolist()):
-        members = np.flatnonzero(weights.sources == source)
-        num_extra = weight % 1 * len(members)
-        if num_extra:
-            order = np.random.default_rng([seed, source, 1]).permutation(members)
-            before = 0 if weights.rows_before is None else weight % 1 * weights.rows_before[source] % 1
-            start, end = (ceil(round(before + num_extra * number, 6)) for number in (epoch, epoch + 1))
-            repeats[order[np.arange(start, end) % len(members)]] += 1
-    return np.repeat(np.arange(len(repeats)), repeats)
+    if world_size == 1:
+        return pack_best_fit(sizes, capacity)
+    sizes = sizes.clip(max=capacity)
+    if balanced := _pack_evenly(sizes, costs, capacity, world_size, num_bins=sizes.sum() / capacity):
+        return balanced
+    tightest = pack_best_fit(sizes, capacity)
+    return _pack_evenly(sizes, costs, capacity, world_size, num_bins=len(tightest)) or tightest
 
 
 def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
@@ -119,8 +36,8 @@ def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
     """
     bins: list[list[int]] = []
     free_space: list[tuple[int, int]] = []  # (free tokens, index of the bin), sorted
-    for member in np.argsort(-lengths, kind="stable").tolist():
-        length = int(lengths[member])
+    order = np.argsort(-lengths, kind="stable")
+    for member, length in zip(order.tolist(), lengths[order].tolist(), strict=True):
         position = bisect_left(free_space, (length, -1))
         if position == len(free_space):
             bins.append([member])
@@ -134,19 +51,52 @@ def pack_best_fit(lengths: np.ndarray, capacity: int) -> list[list[int]]:
     return sorted(sorted(members) for members in bins)
 
 
-def join_sequences(input_ids: Sequence[np.ndarray], loss_masks: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-    """Concatenates sequences into a micro-batch's columns, without padding.
+def sum_by_bin(values: np.ndarray, bins: list[list[int]]) -> list[float]:
+    """Returns the total of each bin's values."""
+    numbers = values.tolist()
+    return [sum(map(numbers.__getitem__, members)) for members in bins]
 
-    input_ids: (tokens,) int32. labels: (tokens,) int32, the next token of the sequence, IGNORE_INDEX where it carries
-    no loss. seq_lengths: (sequences,) int32. A micro-batch without sequences gets one token without loss, because all
-    ranks take part in each collective.
+
+def estimate_time(pass_costs: list[float], world_size: int) -> float:
+    """Returns the time of all rounds, if passes of similar cost share a round."""
+    return sum(sorted(pass_costs, reverse=True)[::world_size])
+
+
+def _choose_targets(costs: np.ndarray, num_rounds: int, world_size: int) -> np.ndarray:
+    """Returns the cost that each round's passes should have, (num_rounds,).
+
+    Equal rounds would leave ranks waiting for the one with the longest example. So the first rounds take as long as
+    their costliest items, and the others share what's left.
     """
-    if not input_ids:
-        input_ids = [np.zeros(1, np.int32)]
-        loss_masks = [np.zeros(1, bool)]
-    ids = np.concatenate(input_ids)
-    carries_loss = np.concatenate(loss_masks)
-    lengths = np.array([len(part) for part in input_ids], np.int32)
-    carries_loss[np.cumsum(lengths) - lengths] = False  # nothing predicts the first token of a sequence
-    labels = np.where(np.roll(carries_loss, -1), np.roll(ids, -1), IGNORE_INDEX)
-    return {"input_ids": ids, "labels": labels, "seq_lengths": lengths}
+    targets = np.sort(costs)[::-world_size][:num_rounds].astype(float)
+    remaining = costs.sum() / world_size
+    for number in range(num_rounds):
+        targets[number] = max(targets[number], remaining / (num_rounds - number))
+        remaining -= targets[number]
+    return targets
+
+
+def _pack_evenly(
+    sizes: np.ndarray, costs: np.ndarray, capacity: int, world_size: int, *, num_bins: float
+) -> list[list[int]] | None:
+    """Puts each item, the costliest first, into the bin that's furthest below its target cost and has space for it
+    (Graham's LPT rule). `num_bins` is rounded up to whole rounds. Returns None if an item fits nowhere."""
+    targets = _choose_targets(costs, math.ceil(num_bins / world_size) or 1, world_size).repeat(world_size)
+    bins: list[list[int]] = [[] for _ in targets]
+    heap = [(-target, capacity, number) for number, target in enumerate(targets.tolist())]
+    heapq.heapify(heap)
+    too_full: list[tuple[int, float, int]] = []  # these wait for a smaller item, the roomiest first
+    order = np.argsort(-costs, kind="stable")
+    for item, size, cost in zip(order.tolist(), sizes[order].tolist(), costs[order].tolist(), strict=True):
+        while too_full and -too_full[0][0] >= size:
+            negative_space, excess, number = heapq.heappop(too_full)
+            heapq.heappush(heap, (excess, -negative_space, number))
+        while heap and heap[0][1] < size:
+            excess, space, number = heapq.heappop(heap)
+            heapq.heappush(too_full, (-space, excess, number))
+        if not heap:
+            return None
+        excess, space, number = heap[0]
+        heapq.heapreplace(heap, (excess + cost, space - size, number))
+        bins[number].append(item)
+    return [members for members in bins if members]

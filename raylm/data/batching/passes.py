@@ -6,184 +6,205 @@ step and takes its part, which gives all ranks the same number of passes without
 """
 
 import math
-from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
 
-from raylm.data.batching.packing import pack_best_fit
-from raylm.data.prefix_tree import count_tree_tokens, sort_by_prefix
+from raylm.data.batching.packing import estimate_time, pack_rounds, sum_by_bin
+from raylm.data.prefix_tree import count_common_prefix, count_tree_tokens, sort_by_prefix
 from raylm.data.tokenization.table import Example
 
 MIN_SAVING = 0.1
 """The share of a step's work that prefix trees must save. Below it, their slower attention cancels the gain."""
-_MAX_GROWTH = 2
-"""A tree is at most this many times as large as the step's largest pass without sharing. Otherwise, short unpacked rows
-with a generous `data.max_seq_len` could suddenly need a hundred times the memory."""
-_PASS_OVERHEAD = 0.05
-"""The assumed cost of one more pass, as a share of a full pass."""
+_ROUND_OVERHEAD = 0.25
+"""The assumed cost of a round's kernel launches and collectives, as a share of a full pass."""
+_BALANCED = 0.9
+"""While ranks are less busy than this, the planner tries smaller trees."""
+_SHRINK = 0.75
+"""The factor by which each such try lowers the size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassOptions:
-    """What the workers can compute in a pass."""
+    """What the workers can compute in a pass. It must be the same on all ranks."""
 
     max_tokens: int
-    """The limit on computed tokens, and also on labels. A larger example gets a pass to itself."""
+    """The limit on computed tokens, and also on labels. A larger example gets a pass to itself, so 1 packs nothing."""
     shares_prefixes: bool = False
-    """Whether the model can compute prefix trees. It must be the same on all ranks."""
-    max_examples: int | None = None
-    """The limit on examples in a pass that isn't a tree. None packs as many as fit."""
+    """Whether the model can compute prefix trees."""
     world_size: int = 1
+    attention_tokens: float = math.inf
+    """The sequence length at which attention costs as much as the rest of the model."""
 
 
 class Pass(NamedTuple):
-    """One forward pass. members: (n,) indices of its examples. A pass without any only takes part in collectives."""
+    """One forward pass. A pass without examples only takes part in collectives."""
 
     members: np.ndarray
-    computed_tokens: int
+    """(n,) indices of its examples."""
+    cost: float
+    """Its estimated time in tokens, including attention."""
     is_tree: bool = False
 
 
-_Pack = Callable[[np.ndarray, int], list[Pass]]
-"""Returns passes for the examples with some indices, given a token limit."""
+EMPTY_PASS = Pass(np.zeros(0, np.int64), 0)
 
 
-def plan_passes(examples: Sequence[Example], groups: Sequence[np.ndarray], options: PassOptions) -> list[Pass]:
-    """Returns passes that contain each example exactly once. Rank r takes `passes[r::world_size]`.
-
-    groups: the examples' indices, in groups of similar size that keep related examples together. If there's little to
-        share and every group fits, the groups are the passes.
-    """
-    passes = _plan_plain_passes(examples, groups, options)
+def plan_passes(examples: Sequence[Example], options: PassOptions) -> list[Pass]:
+    """Returns passes that contain each example exactly once. Rank r takes `passes[r::world_size]`. All examples must
+    have the same number of sequences."""
+    if not examples:
+        return _arrange_in_rounds([], options.world_size)
+    lengths = np.array([len(ids) for example in examples for ids in example.sequences]).reshape(len(examples), -1)
+    sizes = lengths.sum(axis=1)
+    costs = _add_attention(lengths, options).sum(axis=1)
+    num_passes = sizes.clip(max=options.max_tokens).sum() / options.max_tokens
+    plain_bound = _add_overhead(max(costs.max(), costs.sum() / options.world_size), num_passes, options)
+    best = _Plan([], math.inf)
     # Different images have the same tokens. Under DeepSpeed, one rank's image also adds a blank one on all others.
-    can_share = options.shares_prefixes and not any(example.has_images for example in examples)
-    overflows = len(passes) > len(groups)  # then even a few shared tokens can save a whole round
-    if can_share and (overflows or _count_as_tree(examples) < (1 - MIN_SAVING) * count_computed_tokens(passes)):
-        max_tokens = min(options.max_tokens, _MAX_GROWTH * max(planned.computed_tokens for planned in passes))
-        trees = _plan_trees(examples, groups, replace(options, max_tokens=max_tokens))
-        if _estimate_time(trees, options.world_size) < (1 - MIN_SAVING) * _estimate_time(passes, options.world_size):
-            passes = trees
-    return _arrange_in_rounds(passes, options.world_size)
+    if options.shares_prefixes and not any(example.has_images for example in examples):
+        best = min(_StepTree(examples, sizes, costs, options).list_plans(), key=attrgetter("time"))
+    if best.time >= plain_bound:
+        bins = pack_rounds(sizes, costs, capacity=options.max_tokens, world_size=options.world_size)
+        pass_costs = sum_by_bin(costs, bins)
+        time = _add_overhead(estimate_time(pass_costs, options.world_size), len(bins), options)
+        if time <= best.time:
+            best = _Plan(list(map(Pass, map(np.sort, bins), pass_costs)), time)
+    return _arrange_in_rounds(best.passes, options.world_size)
 
 
-def count_computed_tokens(passes: Sequence[Pass]) -> int:
-    """Returns the number of tokens that some passes compute."""
-    return sum(planned.computed_tokens for planned in passes)
+def count_computed_tokens(examples: Sequence[Example], planned: Pass) -> int:
+    """Returns the number of tokens that go through the decoder in a pass."""
+    sequences = [ids for index in planned.members for ids in examples[index].sequences]
+    return count_tree_tokens(sequences) if planned.is_tree else sum(map(len, sequences))
 
 
-def _plan_plain_passes(examples: Sequence[Example], groups: Sequence[np.ndarray], options: PassOptions) -> list[Pass]:
-    lengths = np.array([example.num_tokens for example in examples], np.int64)
-    if limit := options.max_examples:
-        groups = np.split(np.arange(len(examples)), range(limit, len(examples), limit))
-    elif any(lengths[group].sum() > options.max_tokens for group in groups):
-        pack = partial(_pack_by_length, lengths)
-        return _spread_last_round(pack(np.arange(len(examples)), options.max_tokens), lengths, pack, options)
-    return [Pass(group, int(lengths[group].sum())) for group in groups if len(group)]
+class _Plan(NamedTuple):
+    passes: list[Pass]
+    time: float
 
 
-def _pack_by_length(lengths: np.ndarray, indices: np.ndarray, max_tokens: int) -> list[Pass]:
-    groups = [indices[packed] for packed in pack_best_fit(lengths[indices], max_tokens)]
-    return [Pass(group, int(lengths[group].sum())) for group in groups]
+class _StepTree:
+    """A step's examples, sorted so that neighbors share the longest prefixes.
+
+    The prefix that all examples share, the root, is computed once in each pass. Below it, the tree is cut into
+    subtrees, which are packed like single examples.
+    """
+
+    def __init__(self, examples: Sequence[Example], sizes: np.ndarray, costs: np.ndarray, options: PassOptions) -> None:
+        """sizes, costs: (n,) of each example without sharing."""
+        order, shared = map(np.array, zip(*sort_by_prefix([example.sequences[0] for example in examples]), strict=True))
+        within = np.zeros(len(order), np.int64)  # the prefix that both sides of a pair share
+        if len(examples[0].sequences) == 2:
+            within = np.array([count_common_prefix(*examples[index].sequences) for index in order])
+        root = int(shared[1:].min()) if len(order) > 1 else 0
+        shared[0] = root
+        self._options = options
+        self._order = order
+        self._plain_sizes = sizes
+        self._root = root
+        self._capacity = max(1, options.max_tokens - root)
+        self._shared = shared - root
+        self._new_tokens = sizes[order] - within - shared
+        self._new_costs = costs[order] - _add_attention(within, options) - _add_attention(shared, options)
+        # Shared labels still have their own logits. The root takes nothing from their limit, so they're scaled.
+        num_labels = np.array([example.num_labels for example in examples])[order]
+        self._labels = num_labels * self._capacity / options.max_tokens
+
+    def list_plans(self) -> Iterator[_Plan]:
+        """Yields a plan with the largest subtrees that fit, then plans with smaller ones while ranks would idle."""
+        world_size = self._options.world_size
+        limit = self._capacity
+        while True:
+            starts = self._cut(limit)
+            sizes, costs = self._measure(starts)
+            passes = self._pack(starts, sizes, costs)
+            pass_costs = [planned.cost for planned in passes]
+            time = estimate_time(pass_costs, world_size)
+            yield _Plan(passes, _add_overhead(time / (1 - MIN_SAVING), len(passes), self._options))
+            is_divisible = np.diff(starts, append=len(self._order)) > 1
+            limit = int(_SHRINK * min(limit, sizes[is_divisible].max(initial=0)))
+            shortest_time = max(sum(pass_costs) / world_size, costs[~is_divisible].max(initial=0))
+            if shortest_time >= _BALANCED * time or limit <= (1 - _BALANCED) * max(0, time - self._root):
+                return
+
+    def _measure(self, starts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the sizes and costs of the subtrees with these starts, without the root."""
+        repeated = self._shared[starts]
+        num_tokens = repeated + np.add.reduceat(self._new_tokens, starts)
+        num_labels = np.add.reduceat(self._labels, starts)
+        costs = _add_attention(repeated, self._options) + np.add.reduceat(self._new_costs, starts)
+        return np.maximum(num_tokens, num_labels), costs
+
+    def _cut(self, limit: int) -> np.ndarray:
+        """Returns the starts of subtrees of at most `limit` tokens. Neighbors that share little are always cut apart,
+        because small items pack better."""
+        starts = np.flatnonzero(self._shared <= MIN_SAVING * self._new_tokens)
+        sizes, _ = self._measure(starts)
+        ends = np.append(starts[1:], len(self._order))
+        is_too_large = (sizes > limit) & (ends > starts + 1)
+        cuts = starts[~is_too_large].tolist()
+        for part in map(slice, starts[is_too_large], ends[is_too_large]):
+            offsets = _find_cheapest_cuts(self._shared[part], self._new_tokens[part], self._labels[part], limit)
+            cuts += [part.start + offset for offset in offsets]
+        return np.sort(cuts)
+
+    def _pack(self, starts: np.ndarray, sizes: np.ndarray, costs: np.ndarray) -> list[Pass]:
+        bins = pack_rounds(sizes, costs, capacity=self._capacity, world_size=self._options.world_size)
+        order = self._order.tolist()
+        subtrees = [order[start:end] for start, end in pairwise([*starts.tolist(), len(order)])]
+        groups = [sorted(index for item in items for index in subtrees[item]) for items in bins]
+        tree_sizes = sum_by_bin(self._shared[starts] + np.add.reduceat(self._new_tokens, starts), bins)
+        saves_tokens = self._root + np.array(tree_sizes) < sum_by_bin(self._plain_sizes, groups)
+        pass_costs = _add_attention(np.array(self._root), self._options) + sum_by_bin(costs, bins)
+        return list(map(Pass, map(np.array, groups), pass_costs.tolist(), saves_tokens.tolist()))
 
 
-def _plan_trees(examples: Sequence[Example], groups: Sequence[np.ndarray], options: PassOptions) -> list[Pass]:
-    """Packs each rank's share of the groups on its own, which is sure to fit about as well as the groups did."""
-    world_size = options.world_size
-    sizes = np.array([count_tree_tokens(example.sequences) for example in examples])
-    pack = partial(_pack_as_trees, examples, sizes)
-    shares = [np.concatenate(groups[rank::world_size]) for rank in range(min(world_size, len(groups)))]
-    passes = [planned for share in shares for planned in pack(share, options.max_tokens)]
-    return _spread_last_round(passes, sizes, pack, options)
+def _add_overhead(time: float, num_passes: float, options: PassOptions) -> float:
+    return time + math.ceil(num_passes / options.world_size) * _ROUND_OVERHEAD * options.max_tokens
 
 
-def _pack_as_trees(examples: Sequence[Example], sizes: np.ndarray, indices: np.ndarray, max_tokens: int) -> list[Pass]:
-    subtrees = list(_split_tree([examples[index] for index in indices], sizes[indices], max_tokens))
-    passes = []
-    for packed in pack_best_fit(np.array([subtree.size for subtree in subtrees]), max_tokens):
-        members = np.sort(np.concatenate([indices[subtrees[index].members] for index in packed]))
-        chosen = [examples[index] for index in members]
-        num_computed = _count_as_tree(chosen)
-        passes.append(Pass(members, num_computed, num_computed < sum(example.num_tokens for example in chosen)))
-    return passes
+def _add_attention(lengths: np.ndarray, options: PassOptions) -> np.ndarray:
+    return lengths * (1 + lengths / options.attention_tokens)
 
 
-class _Subtree(NamedTuple):
-    members: np.ndarray
-    size: int
-
-
-def _split_tree(examples: Sequence[Example], sizes: np.ndarray, max_tokens: int) -> Iterator[_Subtree]:
-    """Cuts the sorted examples into subtrees that each fit into a pass. sizes: each example's computed tokens.
+def _find_cheapest_cuts(shared: np.ndarray, new_tokens: np.ndarray, labels: np.ndarray, limit: int) -> Iterator[int]:
+    """Yields the starts of subtrees within a limit. The arrays have a value for each of the sorted examples.
 
     A cut computes the prefix at that point a second time. Filling each pass to the brim would cut in the middle of long
     conversations, so dynamic programming finds the cuts that repeat the fewest tokens.
     """
-    order, shared = np.array(list(sort_by_prefix([example.sequences[0] for example in examples]))).T
-    tokens_before = np.cumsum([0, *(sizes[order] - shared)])
-    labels_before = np.cumsum([0, *(examples[index].num_labels for index in order)])
-    # The subtree order[start:end] fits for any end up to last_ends[start].
-    token_ends = np.searchsorted(tokens_before, tokens_before[:-1] - shared + max_tokens, side="right") - 1
-    label_ends = np.searchsorted(labels_before, labels_before[:-1] + max_tokens, side="right") - 1
+    tokens_before = np.append(0, new_tokens.cumsum())
+    labels_before = np.append(0, labels.cumsum())
+    # The subtree [start:end] fits for any end up to last_ends[start].
+    token_ends = np.searchsorted(tokens_before, tokens_before[:-1] - shared + limit, side="right") - 1
+    label_ends = np.searchsorted(labels_before, labels_before[:-1] + limit, side="right") - 1
     last_ends = np.minimum(token_ends, label_ends)
 
-    costs = np.zeros(len(order) + 1, np.int64)  # the cheapest way to cut everything from each start on
-    best_ends = np.zeros(len(order), np.int64)
-    overhead = math.ceil(_PASS_OVERHEAD * max_tokens)
-    for start in reversed(range(len(order))):
+    repeats = np.zeros(len(shared) + 1, np.int64)  # the cheapest way to cut everything from each start on
+    best_ends = np.zeros(len(shared), np.int64)
+    for start in reversed(range(len(shared))):
         last_end = max(start + 1, last_ends[start])
-        best_ends[start] = last_end - costs[last_end:start:-1].argmin()
-        costs[start] = shared[start] + overhead + costs[best_ends[start]]
+        best_ends[start] = last_end - repeats[last_end:start:-1].argmin()
+        repeats[start] = shared[start] + repeats[best_ends[start]]
 
     start = 0
-    while start < len(order):
-        end = best_ends[start]
-        num_tokens = shared[start] + tokens_before[end] - tokens_before[start]
-        yield _Subtree(order[start:end], max(num_tokens, labels_before[end] - labels_before[start]))
-        start = end
-
-
-def _count_as_tree(examples: Sequence[Example]) -> int:
-    return count_tree_tokens([ids for example in examples for ids in example.sequences])
-
-
-def _spread_last_round(passes: list[Pass], sizes: np.ndarray, pack: _Pack, options: PassOptions) -> list[Pass]:
-    """Repacks the passes that don't fill a round into smaller ones, so that the other ranks can help.
-
-    sizes: each example's computed tokens.
-    """
-    world_size = options.world_size
-    num_spare = len(passes) % world_size
-    if not num_spare:
-        return passes
-
-    def estimate_spread_size(planned: Pass) -> int:
-        return max(int(sizes[planned.members].max()), planned.computed_tokens * num_spare // world_size)
-
-    passes = sorted(passes, key=estimate_spread_size)
-    spare = passes[:num_spare]
-    members = np.concatenate([planned.members for planned in spare])
-    largest = min(options.max_tokens, max(planned.computed_tokens for planned in spare))
-    limits = range(estimate_spread_size(spare[-1]), largest, math.ceil(_PASS_OVERHEAD * largest))
-    tightest = bisect_left(limits, True, key=lambda limit: len(pack(members, limit)) <= world_size)
-    return passes[num_spare:] + (pack(members, limits[tightest]) if tightest < len(limits) else spare)
-
-
-def _estimate_time(passes: Sequence[Pass], world_size: int) -> int:
-    """Returns a step's duration in tokens. A round takes as long as its largest pass."""
-    return sum(sorted((planned.computed_tokens for planned in passes), reverse=True)[::world_size])
+    while start < len(shared):
+        yield start
+        start = best_ends[start]
 
 
 def _arrange_in_rounds(passes: list[Pass], world_size: int) -> list[Pass]:
-    """Puts passes of similar size into the same round, and fills the last round with empty ones."""
+    """Puts passes of similar cost into the same round, and fills the last round with empty ones."""
     if world_size > 1:
-        passes = sorted(passes, key=lambda planned: -planned.computed_tokens)
+        passes = sorted(passes, key=lambda planned: -planned.cost)
     arranged = []
     for number in range(max(1, math.ceil(len(passes) / world_size))):
         by_rank = passes[number * world_size : (number + 1) * world_size]
-        by_rank += [Pass(np.zeros(0, np.int64), 0)] * (world_size - len(by_rank))
+        by_rank += [EMPTY_PASS] * (world_size - len(by_rank))
         arranged += by_rank[::-1] if number % 2 else by_rank  # or rank 0 would always get the largest
     return arranged

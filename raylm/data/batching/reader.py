@@ -10,51 +10,47 @@ from typing import NamedTuple
 
 import numpy as np
 
-from raylm.data.batching.packing import pack_best_fit
-from raylm.data.batching.passes import Pass, PassOptions, plan_passes
-from raylm.data.batching.sampler import BatchOrder, Window, WindowStart
-from raylm.data.tokenization.table import TokenTable, gather_examples, join_tables
+from raylm.data.batching.sampler import BatchOrder, WindowStart
+from raylm.data.tokenization.table import TokenTable, join_tables
 from raylm.errors import DataError
 
-FetchWindow = Callable[[int, int], Window]
-"""Returns a window, given its epoch and number. Raises DataError."""
+FetchWindow = Callable[[int], TokenTable]
+"""Returns the window with a number above 0. Raises DataError."""
 
 
 class StepRows(NamedTuple):
     """A step's stored rows, across all ranks. `gather_sequences` returns their tokens.
 
     rows: (n,) indices in the table.
-    packed_sizes: (packed sequences,) the number of consecutive rows in each packed sequence.
     step: counted from 0.
     epoch: index of the epoch, or of the evaluation set.
     """
 
     table: TokenTable
     rows: np.ndarray
-    packed_sizes: np.ndarray
     step: int = 0
     epoch: int = 0
 
-    def plan_passes(self, micro_batch_size: int, options: PassOptions) -> list[Pass]:
-        """Returns all ranks' forward passes. Their members are indices into `rows`."""
-        starts = self.packed_sizes.cumsum() - self.packed_sizes
-        groups = np.split(np.arange(len(self.rows)), starts[micro_batch_size::micro_batch_size])
-        return plan_passes(gather_examples(self.table, self.rows), groups, options)
+
+def split_by_tokens(table: TokenTable, rows: np.ndarray, num_tokens: int, *, eval_set: int = 0) -> Iterator[StepRows]:
+    """Yields stored rows in groups of about `num_tokens`, for passes outside of training steps."""
+    groups = table.unit_lengths[rows].cumsum() // num_tokens
+    parts = np.split(rows, np.flatnonzero(np.diff(groups)) + 1)
+    return (StepRows(table, part, epoch=eval_set) for part in parts if len(part))
 
 
 class _PlacedWindow(NamedTuple):
-    """A window, where it starts in the run, and where the next one starts."""
+    """A window, the order of its examples, where it starts in the run, and where the next one starts."""
 
-    window: Window
+    table: TokenTable
+    examples: np.ndarray
     start: WindowStart
     end: WindowStart
 
     def get_rows(self, first: int, stop: int) -> StepRows:
-        """Returns its part of the run's packed sequences from `first` up to `stop`."""
-        plan = self.window.plan
+        """Returns its part of the run's examples from `first` up to `stop`."""
         start = self.start.position
-        offsets = plan.offsets[min(max(0, first - start), plan.num_packed_sequences) : stop - start + 1]
-        return StepRows(self.window.table, plan.sequences[offsets[0] : offsets[-1]], np.diff(offsets))
+        return StepRows(self.table, self.table.list_sequences(self.examples[max(0, first - start) : stop - start]))
 
 
 class StepReader:
@@ -69,7 +65,7 @@ class StepReader:
         """Reads nothing yet.
 
         table: the first window.
-        fetch: for the windows that `order` has not planned.
+        fetch: for the other windows.
         start: a window that begins at or before the first step to read. Defaults to the start of the run.
         """
         self.order = order
@@ -77,7 +73,7 @@ class StepReader:
         self._fetch = fetch
         self._starts = [start or WindowStart()]
         self._current: list[_PlacedWindow] = []
-        self._next: dict[WindowStart, Future[Window]] = {}
+        self._next: dict[WindowStart, Future[TokenTable]] = {}
         self._thread = ThreadPoolExecutor(1, "raylm-windows")
         self._lock = threading.Lock()
 
@@ -88,7 +84,7 @@ class StepReader:
 
     def get_table(self, step: int) -> TokenTable:
         """Returns all sequences of the window in which a step begins. Raises DataError."""
-        return self._find_windows(step)[0].window.table
+        return self._find_windows(step)[0].table
 
     def get_step(self, step: int) -> StepRows:
         """Returns a step's rows. step: counted from 0. Raises DataError if one of its windows can't be used."""
@@ -101,36 +97,30 @@ class StepReader:
         if len(parts) > 1:
             table = join_tables([part.table.take(part.rows) for part in parts])
             rows = np.arange(len(table.lengths))
-        packed_sizes = np.concatenate([part.packed_sizes for part in parts])
-        return StepRows(table, rows, packed_sizes, step, windows[0].start.epoch)
+        return StepRows(table, rows, step, windows[0].start.epoch)
 
     def iter_steps(self, start_step: int = 0) -> Iterator[StepRows]:
         """Yields all steps from `start_step` on."""
         return map(self.get_step, range(start_step, self.order.num_steps))
 
-    def iter_missing_rows(
-        self, known_digests: np.ndarray, *, packed_length: int, batch_size: int
-    ) -> Iterator[StepRows]:
-        """Yields the rows that the run uses, without duplicates, `batch_size` packed sequences at a time. Skips rows
+    def iter_missing_rows(self, known_digests: np.ndarray, num_tokens: int) -> Iterator[StepRows]:
+        """Yields the rows that the run uses, without duplicates, about `num_tokens` at a time. Skips rows
         whose digest is in `known_digests`."""
         start = self._starts[0]
         stop = self.order.num_steps * self.order.global_batch_size
         first_epoch_has_all = (self._table.weights.by_source >= 1).all()
         while start.position < stop and not (start.epoch and first_epoch_has_all):
             placed = self._load(start)
-            table = placed.window.table
+            table = placed.table
             rows = np.unique(placed.get_rows(0, stop).rows)
             rows = rows[np.unique(table.digests[rows], return_index=True)[1]]
             rows = rows[~np.isin(table.digests[rows], known_digests)]
             known_digests = np.concatenate([known_digests, table.digests[rows]])
-            packed = pack_best_fit(table.lengths[rows], packed_length)
-            for first in range(0, len(packed), batch_size):
-                batch = packed[first : first + batch_size]
-                yield StepRows(table, rows[np.concatenate(batch)], np.array([len(members) for members in batch]))
+            yield from split_by_tokens(table, rows, num_tokens)
             start = placed.end
 
     def _find_windows(self, step: int) -> list[_PlacedWindow]:
-        """Returns the windows with the packed sequences of a step."""
+        """Returns the windows with the examples of a step."""
         first = step * self.order.global_batch_size
         stop = first + self.order.global_batch_size
         with self._lock:
@@ -152,8 +142,9 @@ class StepReader:
         order = self.order
         pending = self._next.pop(start, None)
         # A failed read-ahead may be hours old, and the storage may be back.
-        window = pending.result() if pending and not pending.exception() else self._get_window(start)
-        position = start.position + window.plan.num_packed_sequences
+        table = pending.result() if pending and not pending.exception() else self._get_window(start)
+        examples = order.list_examples(table, epoch=start.epoch, window=start.window)
+        position = start.position + len(examples)
         if start.window + 1 < order.num_windows:
             end = WindowStart(start.epoch, start.window + 1, position)
         else:
@@ -163,15 +154,15 @@ class StepReader:
             self._starts.append(end)
         if self._fetch and end.position < order.num_steps * order.global_batch_size:
             self._next = {end: self._thread.submit(self._get_window, end)}
-        return _PlacedWindow(window, start, end)
+        return _PlacedWindow(table, examples, start, end)
 
-    def _get_window(self, start: WindowStart) -> Window:
+    def _get_window(self, start: WindowStart) -> TokenTable:
         order = self.order
-        if start.window == 0 and start.epoch < len(order.epochs):
-            return Window(self._table, order.epochs[start.epoch])
-        if start.epoch == order.num_epochs:
+        if order.num_epochs and start.epoch >= order.num_epochs:
             num_steps = start.position // order.global_batch_size
-            problem = f"has {num_steps} steps in training.num_epochs={order.num_epochs}, not {order.num_steps}."
+            problem = f"has {num_steps} steps in training.num_epochs={start.epoch}, not {order.num_steps}."
             raise DataError("data.train", problem, "Remove training.num_epochs or training.max_steps.")
+        if start.window == 0:
+            return self._table
         assert self._fetch is not None, f"the run has no window at {start}"
-        return self._fetch(start.epoch, start.window)
+        return self._fetch(start.window)

@@ -37,6 +37,7 @@ from raylm.data.sources.readers import ReadOptions
 from raylm.data.sources.resolve import SourceFile, fingerprint_rows
 from raylm.data.stages import as_stage, from_values, stream_values
 from raylm.errors import DataError
+from raylm.utils.cluster import call_on_nodes, list_other_nodes
 from raylm.utils.filesystem import (
     ARROW_SCHEMES,
     as_os_error,
@@ -145,9 +146,20 @@ class PieceSource:
         with ThreadPoolExecutor(READ_THREADS) as threads:
             return pa.concat_tables([RAW_SCHEMA.empty_table(), *threads.map(read, group_reads(needed))])
 
-    def is_local(self, pieces: Iterable[DataPiece]) -> bool:
-        """Returns whether reading the pieces needs this node's disk."""
-        return any(piece.is_copy or not get_scheme(self.files[piece.file].path) for piece in pieces)
+    def is_local(self, pieces: Sequence[DataPiece]) -> bool:
+        """Returns whether the pieces must be read on this node, because another one doesn't see their files."""
+        if any(piece.is_copy for piece in pieces):
+            return True
+        paths = [path for path in {self.files[piece.file].path for piece in pieces} if not get_scheme(path)]
+        if not all(map(os.path.isabs, paths)):  # tasks may have another working directory
+            return True
+
+        def list_sizes() -> list[int | None]:
+            return [os.path.getsize(path) if os.access(path, os.R_OK) else None for path in paths]
+
+        nodes = [node["NodeID"] for node in list_other_nodes()] if paths else []
+        own_sizes = list_sizes()
+        return any(sizes != own_sizes for sizes in call_on_nodes(nodes, list_sizes).values())
 
     def _read_copy(self, piece: DataPiece) -> bytes:
         """Returns a piece's copy. If it's missing or damaged, its whole file is copied again."""

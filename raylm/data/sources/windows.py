@@ -1,4 +1,4 @@
-"""Divides datasets into windows, the parts of an epoch that are shuffled and packed together.
+"""Divides datasets into windows, the parts of an epoch that are shuffled together.
 
 Every window is a stratified sample of every dataset, so it doesn't matter how the files are sorted. A dataset is cut
 into strata, which are runs of consecutive pieces, and each window gets an equal share of each stratum. Ideally every

@@ -58,7 +58,7 @@ class TokenizerSettings:
             tokenizer.backend_tokenizer.to_str(), tokenizer.special_tokens_map, tokenizer.chat_template
         )
         options = self.config.model_dump(
-            include={"max_seq_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
+            include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
         )
         shared = (TOKENS_VERSION, vocabulary, text, date, options)
         return tuple(compute_key(*shared, file.format, file.columns) for file in self.files)

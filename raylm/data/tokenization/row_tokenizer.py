@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from raylm.config.data import DataConfig
+from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.objective import LABELED, PAIRS
 from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
@@ -54,7 +54,7 @@ HEAD_SCHEMA = pa.schema(
 """Columns of a tokenized sequence without its tokens.
 
 length: number of tokens, even for an overlong row whose tokens aren't stored.
-unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's packed on its own.
+unit_length: see `TokenTable.unit_lengths`. Null for a sequence that's a whole example.
 digest: equal for equal tokens.
 prompt, whole: see SplitHashes.
 kind, value: see RowConversations.
@@ -113,6 +113,7 @@ class RowTokenizer:
         load_processor: loads the processor of a vision-language model. Without it, rows with images are rejected.
         """
         self._config = config
+        self._max_seq_len = AUTO_SEQ_LEN if config.max_seq_len == "auto" else config.max_seq_len
         self._files = files
         self._encoder = Encoder(tokenizer)
         self._vocab_size = len(tokenizer)
@@ -198,7 +199,7 @@ class RowTokenizer:
             raise RowProblem("has a multi-turn completion, but the chat template rewrites earlier turns.")
         first, second = (side.sequences[0] for side in sides)
         if rendered.conversations.kind == PAIRS and np.array_equal(first.input_ids, second.input_ids):
-            limit = self._config.max_seq_len
+            limit = self._max_seq_len
             is_truncated = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
             where = f" within data.max_seq_len={limit}" if is_truncated else ""
             raise UnusedRow("equal", f"has identical chosen and rejected completions{where}.")
@@ -213,7 +214,7 @@ class RowTokenizer:
         self, row: ParsedRow, rendering: Rendering, encoded: Sequence[TokenSequence | RowProblem], file: int
     ) -> _TokenizedRow:
         """Truncates the sequences of a conversation or text. Raises RowProblem if none is left."""
-        limit = self._config.max_seq_len
+        limit = self._max_seq_len
         if row.kind == "tokens":
             encoded = [self._read_pretokenized(row)]
         kept: list[TokenSequence] = []
@@ -223,7 +224,11 @@ class RowTokenizer:
                 raise tokens
             longest = max(longest, len(tokens.input_ids))
             tokens = _attach_images(tokens, segments)
-            if len(tokens.input_ids) <= limit:
+            chunk_len = min(limit, self._config.chunk_len or limit)
+            may_split = self._config.truncation == "split" and len(tokens.input_ids) > chunk_len
+            if may_split and _is_plain_text(row, segments, tokens):
+                kept += _split_sequence(tokens, chunk_len)
+            elif len(tokens.input_ids) <= limit:
                 kept.append(tokens)
             else:
                 kept += self._truncate_sequence(segments, tokens, row, file)
@@ -260,12 +265,10 @@ class RowTokenizer:
         self, segments: list[Segment], tokens: TokenSequence, row: ParsedRow, file: int
     ) -> list[TokenSequence]:
         """Applies `data.truncation` to a sequence that is too long. Returns no sequence if it is dropped."""
-        limit = self._config.max_seq_len
+        limit = self._max_seq_len
         truncation = self._config.truncation
         if truncation == "keep_start" or (truncation == "keep_end" and row.kind == "text2text"):
             return self._keep_start(tokens)
-        if truncation == "split" and _is_plain_text(row, segments, tokens):
-            return _split_sequence(tokens, limit)
         if truncation == "keep_end" and row.kind in ("text", "tokens"):
             return [_slice_sequence(tokens, -limit)]
         if truncation == "keep_end":
@@ -274,7 +277,7 @@ class RowTokenizer:
 
     def _keep_start(self, tokens: TokenSequence) -> list[TokenSequence]:
         """Truncates a sequence after the last token with loss that fits. Later tokens would not affect the loss."""
-        loss_positions = np.flatnonzero(tokens.loss_mask[: self._config.max_seq_len])
+        loss_positions = np.flatnonzero(tokens.loss_mask[: self._max_seq_len])
         if not len(loss_positions):
             return []
         end = int(loss_positions[-1]) + 1
@@ -309,7 +312,7 @@ class RowTokenizer:
                 for tokens, segments in zip(self._encoder.encode(sequences), sequences, strict=True)
                 if isinstance(tokens, TokenSequence)
             ]
-            if encoded and all(len(tokens.input_ids) <= self._config.max_seq_len for tokens in encoded):
+            if encoded and all(len(tokens.input_ids) <= self._max_seq_len for tokens in encoded):
                 return encoded
         return []
 

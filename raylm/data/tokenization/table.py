@@ -34,8 +34,8 @@ class TokenTable:
     """Usable sequences, with one value per sequence in each column. Reads from Ray's object store are zero-copy.
 
     lengths: int32, number of tokens.
-    unit_lengths: int32, the space that packing reserves. Usually that's the length, but a conversation's turns are one
-        unit: the first has the size of their prefix tree, and the others have 0.
+    unit_lengths: int32, the tokens of each example. Usually that's the length, but a conversation's turns are one
+        example: the first has the size of their prefix tree, and the others have 0.
     rows: index of the dataset row, ascending from 0. A row that was split has several sequences.
     digests, prompts: uint64, equal for equal tokens and for equal prompts (HEAD_SCHEMA).
     weights: dataset of each sequence, and how often an epoch uses it.
@@ -64,6 +64,25 @@ class TokenTable:
     def count_loss_tokens(self) -> int:
         """Returns the number of tokens that carry loss."""
         return int(pc.sum(self.stored["loss_tokens"]).as_py() or 0)
+
+    def sum_weighted(self, amounts: np.ndarray) -> float:
+        """Returns an average epoch's total of (n,) amounts, such as the lengths."""
+        return float((self.weights.by_source[self.weights.sources] * amounts).sum())
+
+    def count_examples(self) -> list[int]:
+        """Returns each dataset's number of examples."""
+        return np.bincount(self.weights.sources[self.unit_lengths > 0], minlength=len(self.weights.by_source)).tolist()
+
+    def list_sequences(self, examples: np.ndarray) -> np.ndarray:
+        """Returns the indices of the sequences that make up some examples, in order."""
+        starts = self.example_starts[examples]
+        sizes = self.example_starts[examples + 1] - starts
+        return np.arange(sizes.sum()) + np.repeat(starts - (sizes.cumsum() - sizes), sizes)
+
+    @cached_property
+    def example_starts(self) -> np.ndarray:
+        """(examples + 1,): each example's first sequence, followed by the number of sequences."""
+        return np.append(np.flatnonzero(self.unit_lengths), len(self.unit_lengths))
 
     @cached_property
     def views(self) -> "_StoredViews":
@@ -144,7 +163,7 @@ class Example(NamedTuple):
 def gather_examples(table: TokenTable, rows: np.ndarray) -> list[Example]:
     """Returns just enough of some stored rows to plan their passes. It copies no tokens and unpacks no masks."""
     views = table.views
-    sequences = ([views.ids[span] for span in spans] for spans in views.locate_sequences(rows))
+    sequences = (tuple(map(views.ids.__getitem__, spans)) for spans in views.locate_sequences(rows))
     return list(map(Example, sequences, views.num_labels[rows].tolist(), views.has_images[rows].tolist()))
 
 

@@ -32,7 +32,6 @@ from raylm.objectives.gradients import (
     make_probe_batches,
 )
 from raylm.objectives.module import get_attention, list_attention_fallbacks
-from raylm.objectives.roles import make_policy_use
 from raylm.training.callbacks.base import Callback, Run
 from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
@@ -66,8 +65,11 @@ class GradientCheck(Callback):
     """Compares the run's gradients with the reference. Must start before any callback that runs the model or loads a
     checkpoint."""
 
-    def __init__(self, lisa: "Lisa | None" = None) -> None:
-        """lisa: selects the blocks to compare, since gradients for all blocks wouldn't fit in memory."""
+    def __init__(self, lisa: "Lisa | None" = None, *, num_passes: int = 1) -> None:
+        """lisa: selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
+        num_passes: this rank's passes in a typical step.
+        """
+        self._num_passes = num_passes
         self._lisa = lisa
 
     def start(self, run: Run) -> None:
@@ -82,7 +84,7 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         if self._lisa:
             run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
-        probe = _GradientProbe(run)
+        probe = _GradientProbe(run, self._num_passes)
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):
             seconds = time.perf_counter() - started
@@ -94,14 +96,12 @@ class GradientCheck(Callback):
 class _GradientProbe:
     """Compares the gradients of test rows with plain ones. All ranks make the same calls, with the same results."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, num_passes: int) -> None:
         self._run = run
         trainable = run.strategy.module.named_trainable_parameters()
         self._names = [name for name, parameter in trainable if parameter.requires_grad]
         # Compiled blocks depend on this option of autocast. With another value, the steps would compile their own.
-        num_micro_batches = run.config.count_gradient_accumulation_steps(run.strategy.world_size)
-        num_micro_batches *= run.config.training.sequence_parallel_size  # a rank computes a part of each of its group
-        self._keeps_copies = run.strategy.keeps_copies(num_micro_batches)
+        self._keeps_copies = run.strategy.keeps_copies(num_passes)
         self._plain_sketches: dict[tuple[int, bool], Tensor] = {}
         self._expert_choices = ExpertChoices()
 
@@ -144,7 +144,7 @@ class _GradientProbe:
         run = self._run
         strategy = run.strategy
         vocab_size = unwrap_model(strategy.module.model).config.get_text_config().vocab_size
-        max_tokens = run.config.data.max_seq_len
+        max_tokens = run.config.max_seq_len
         batches = make_probe_batches(vocab_size, max_tokens, path, seed=row)
         if path.attention != "eager":  # which does not support sequence parallelism
             batches = split_micro_batches(batches, strategy.sequence_group)
@@ -165,7 +165,7 @@ def _list_paths(run: Run) -> list[ComputePath]:
     module = run.strategy.module
     path = ComputePath(
         attention=get_attention(unwrap_model(module.model)),
-        packs_sequences=make_policy_use(run.config).packs_sequences,
+        packs_sequences=module.packs_sequences or run.config.sequences_per_example > 1,
         is_plain=False,
     )
     return [path, replace(path, shares_prefixes=True)] if module.shares_prefixes else [path]
@@ -205,9 +205,8 @@ def _list_safer_settings(run: Run) -> Iterator[str]:
         for fallback in list_attention_fallbacks(model):
             if fallback != attention:
                 yield f"model.attention={fallback.removeprefix('raylm_')}"
-    use = make_policy_use(run.config)
-    if use.packs_sequences and use.unpacked_settings:
-        yield use.unpacked_settings
+    if run.strategy.module.packs_sequences and run.config.sequences_per_example == 1:
+        yield "training.micro_batch_tokens=1"
     if training.compile:
         yield "training.compile=false"
     if training.gradient_checkpointing == "offload":

@@ -26,7 +26,7 @@ from raylm.rollouts.scores import describe_rewards
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.run_length import get_pass_options
+from raylm.training.passes import get_pass_options
 from raylm.utils.locks import work_folder
 
 if TYPE_CHECKING:
@@ -181,12 +181,8 @@ class Rollouts(RolloutEvaluation):
                     self._pending[ahead] = self._start_generation(run, ahead)
             self._generation_batch = self._wait(run, self._pending.pop(index), "is generating rollouts")
             self._generation_index = index
-        strategy = run.strategy
-        options = get_pass_options(
-            run.config, shares_prefixes=strategy.module.shares_prefixes, world_size=strategy.world_size
-        )
         run.micro_batches = build_step_batches(
-            self._generation_batch, run.step, run.config, options, rank=strategy.rank
+            self._generation_batch, run.step, run.config, get_pass_options(run), rank=run.strategy.rank
         )
 
     def after_step(self, run: Run, result: StepResult) -> None:

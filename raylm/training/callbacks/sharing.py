@@ -5,7 +5,7 @@ import logging
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.structure import unwrap_model
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.sharing import find_obstacle, warn_about_split_turns
+from raylm.training.passes import find_obstacle, warn_about_split_turns
 
 logger = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
             build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
         for source in config.rollout.rewards:
             if not source.is_function:
-                check_model_use(make_reward_model_use(source, config.data.max_seq_len))
+                check_model_use(make_reward_model_use(source, config.max_seq_len))
     return model_config
 
 

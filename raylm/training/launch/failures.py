@@ -54,14 +54,14 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     choices = [event["checkpointing"] for event in events if "checkpointing" in event]
     if choices and config.training.gradient_checkpointing == "auto":
         config = config.replace_checkpointing(choices[-1])
-    return explain_in_phase(error, config, phase=phase, where=where)
+    return explain_in_phase(error, config, phase=phase, where=where, longest=job.longest_example)
 
 
-def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where: str) -> Exception:
+def explain_in_phase(error: Exception, config: TrainConfig, *, phase: str, where: str, longest: int = 0) -> Exception:
     """Like `explain_error`, for a known phase."""
     if isinstance(error, RaylmError):
         return error
-    memory_error = explain_memory(error, config, phase=phase, where=where)
+    memory_error = explain_memory(error, config, phase=phase, where=where, longest=longest)
     if memory_error is not None:
         return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):

@@ -12,10 +12,13 @@ _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memor
 """Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
 
 
-def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: str) -> TrainingError | None:
+def explain_memory(
+    error: Exception, config: TrainConfig, *, phase: str, where: str, longest: int = 0
+) -> TrainingError | None:
     """Returns an error that explains what to do, or None if `error` is not about memory.
 
     phase: the latest phase in events.jsonl, such as `training`. where: the process, such as `rank 1 on node-2`.
+    longest: the tokens in the longest example, or 0 if that's unknown.
     """
     text = str(error)
     host = _HOST.search(text)
@@ -30,7 +33,7 @@ def explain_memory(error: Exception, config: TrainConfig, *, phase: str, where: 
     if phase == EXPORTING:
         remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
     else:
-        settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU")
+        settings = list_memory_settings(config, phase=phase, on_gpu=kind == "GPU", longest=longest)
         remedy = _describe_settings(settings) if settings else f"Use more {kind} memory."
         remedy += " `raylm plan` estimates how much memory a run needs."
     return TrainingError(where, f"out of {kind} memory while {phase}: {amounts}.", remedy)
@@ -48,7 +51,7 @@ def _describe_settings(settings: list[str]) -> str:
     return f"Settings that save memory: {'; '.join(parts)}."
 
 
-def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> list[str]:
+def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool, longest: int = 0) -> list[str]:
     """Returns settings that would reduce memory use in a phase before the export."""
     training = config.training
     fsdp = config.fsdp
@@ -63,11 +66,13 @@ def list_memory_settings(config: TrainConfig, *, phase: str, on_gpu: bool) -> li
     on_zero = has_model and uses_zero
     could_be_lora = training.method == "full" and not training.freeze
     could_be_qlora = (could_be_lora or training.method == "lora") and not training.compile and not config.rollout
+    pass_tokens = max(training.pass_tokens // 2, longest, 1)  # a lower limit wouldn't shrink the largest pass
+    seq_len = longest // config.sequences_per_example or config.max_seq_len
     candidates = {
-        "training.micro_batch_size=1": is_computing and training.micro_batch_size > 1,
+        f"training.micro_batch_tokens={pass_tokens}": is_computing and pass_tokens < training.pass_tokens,
         "training.gradient_checkpointing=true": is_training and (training.checkpointing_interval != 1 or fills_host),
         "training.gradient_checkpointing=offload": is_training and on_gpu and not offloads,
-        f"data.max_seq_len below {config.data.max_seq_len}": is_computing,
+        f"data.max_seq_len below {seq_len}": is_computing,
         "training.strategy=fsdp": has_model and config.strategy == "ddp" and not uses_zero,
         "fsdp.reshard_after_forward=true": on_fsdp and not fsdp.reshard_after_forward,
         "fsdp.cpu_offload=true": on_fsdp and on_gpu and not fsdp.cpu_offload,

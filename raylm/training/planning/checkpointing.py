@@ -64,7 +64,7 @@ def _has_uncounted_activations(config: TrainConfig, model: "PreTrainedModel") ->
     """Returns whether a run without checkpointing could need much more memory than planned (docs/memory.md)."""
     attention: str = config.model.attention
     window = getattr(model.config.get_text_config(), "sliding_window", None)
-    if attention == "segments" or (window and window < config.data.max_seq_len):  # these can store attention masks
+    if attention == "segments" or (window and window < config.max_seq_len):  # these can store attention masks
         return True
     if attention == "auto":  # a model that needs eager attention needs it on every device
         attention = select_attention(config.model, model.config, torch.device("cpu"), precision="fp32")

@@ -3,27 +3,35 @@
 It needs neither Ray nor the weights, and checks the settings, model and files just as a real run would.
 """
 
+import math
 from functools import partial
 
 import psutil
 import torch
 
 from raylm.config.train import TrainConfig
-from raylm.data.estimate import estimate_dataset
+from raylm.data.estimate import DatasetEstimate, estimate_dataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
-from raylm.training.auto_steps import choose_steps, describe_choice, measure_epoch
+from raylm.training.auto_steps import choose_steps, describe_choice
 from raylm.training.checks.cluster import check_device
+from raylm.training.datasets import check_validation_sets
+from raylm.training.passes import (
+    estimate_passes,
+    find_obstacle,
+    make_pass_options,
+    warn_about_idle_workers,
+    warn_about_split_turns,
+)
 from raylm.training.planning.checkpointing import Setting, advise_checkpointing
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
-from raylm.training.run_length import estimate_steps, plan_evaluation, warn_about_idle_workers, warn_about_run_length
-from raylm.training.sharing import estimate_sharing, find_obstacle, warn_about_split_turns
+from raylm.training.run_length import plan_order, warn_about_run_length
 from raylm.utils.device import resolve_precision
 
 PROCESS_BYTES = 600 * 2**20
@@ -64,11 +72,11 @@ def plan_training(
     data = estimate_dataset(config.data.train, config.data, source, where="data.train")
     data.report.check_kind("data.train", config.objective)
     requested = config
-    config = choose_steps(requested, measure_epoch(data.table, scale=data.scale))
+    config = choose_steps(requested, data.table, scale=data.scale)
     if config.data.eval:
         evaluated = estimate_dataset(config.data.eval, config.data, source, where="data.eval")
         if evaluated.exact:
-            plan_evaluation(config, evaluated.table.unit_lengths, evaluated.table.weights.sources)
+            check_validation_sets(config, evaluated.table)
     workers = config.cluster.max_workers
     node_workers = min(workers, torch.cuda.device_count() or workers) if on_gpu else workers
     node_limit = 0 if memory_gib else psutil.virtual_memory().total
@@ -77,28 +85,34 @@ def plan_training(
     module, trainable = build_meta_module(config, precision)
     obstacle = find_obstacle(config, unwrap_model(module.model))
     warn_about_split_turns(config, data.tokenized, obstacle)
-    sharing = estimate_sharing(config, data.tokenized, shares_prefixes=not obstacle)
-    length = estimate_steps(config, data)
-    steps_per_epoch = length.steps_per_epoch
-    steps = length.num_steps
+    order = plan_order(config, data.table, scale=data.scale)
+    options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
+    passes = estimate_passes(data.tokenized, order, options)
+    steps = order.num_steps
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
-        warn_about_idle_workers(config)
-    tokens = round(length.tokens_per_step * steps)
-    flops = module.count_flops(tokens=sharing.computed_ratio, loss_tokens=data.loss_token_ratio)
+        warn_about_idle_workers(config, data.tokenized, order)
+    tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
+    tokens = round(tokens_per_step * steps)
+    flops = module.count_flops(tokens=passes.computed_ratio, loss_tokens=data.loss_token_ratio)
     if tokens_per_second is None:
-        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=sharing.computed_ratio)
-        duration = estimate_duration((flops + extra_flops) * tokens, device, precision=precision, workers=workers)
+        extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=passes.computed_ratio)
+        paid_flops = (flops + extra_flops) * tokens / (1 - passes.idle_ratio)
+        duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
-    micro_batch_tokens = config.micro_batch_tokens
+    longest = _estimate_longest(config, data)
+    pass_tokens = max(options.max_tokens, longest)
+    micro_batch_tokens = math.ceil(pass_tokens / config.training.sequence_parallel_size)
+    examples_per_rank = math.ceil(order.global_batch_size / options.world_size)
+    fits_one_round = examples_per_rank == 1 or examples_per_rank * longest <= options.max_tokens
     mean_length = round(data.table.lengths.sum() / max(1, len(data.table.lengths)))
     estimate_memory = partial(
         estimate_memory_by_strategy,
         tokens=micro_batch_tokens,
-        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio), sharing.max_tree_labels),
+        loss_tokens=max(1, round(micro_batch_tokens * data.loss_token_ratio), passes.max_tree_labels),
         sequences=max(1, micro_batch_tokens // max(1, mean_length)),
-        has_split_turns=data.num_examples < data.num_sequences,
+        accumulated=data.num_examples < data.num_sequences or not fits_one_round,
         precision=precision,
         limit_bytes=limit,
         on_gpu=on_gpu,
@@ -130,14 +144,16 @@ def plan_training(
         rejected=dict(data.report.rejected_by_reason),
         sequences=data.num_sequences,
         examples=data.num_examples,
-        steps_per_epoch=steps_per_epoch,
+        steps_per_epoch=order.steps_per_epoch,
         steps=steps,
         tokens=tokens,
-        computed_tokens=round(tokens * sharing.computed_ratio),
+        computed_tokens=round(tokens * passes.computed_ratio),
         sharing_obstacle=obstacle,
-        packed_sequences_per_step=config.training.sequences_per_step,
+        global_batch_size=order.global_batch_size,
+        pass_tokens=pass_tokens,
+        idle_ratio=passes.idle_ratio,
         auto_settings=describe_choice(requested, config),
-        tokens_per_step=round(length.tokens_per_step),
+        tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,
         flops=flops * tokens,
@@ -151,6 +167,14 @@ def plan_training(
         node_bytes=max(node_workers * rank_bytes, chosen.exporting),
         node_limit_bytes=node_limit,
     )
+
+
+def _estimate_longest(config: TrainConfig, data: DatasetEstimate) -> int:
+    """Returns the tokens in the longest example. Rows that weren't read are assumed to be up to twice as long."""
+    longest = int(data.table.lengths.max(initial=1))
+    if data.exact or longest == config.data.chunk_len:
+        return longest
+    return min(2 * longest, config.sequences_per_example * config.max_seq_len)
 
 
 def _check_options(tokens_per_second: float | None, memory_gib: float | None) -> None:

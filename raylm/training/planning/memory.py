@@ -117,7 +117,7 @@ def estimate_memory_by_strategy(
     precision: str,
     on_gpu: bool,
     limit_bytes: int,
-    has_split_turns: bool = False,
+    accumulated: bool,
     alternatives: Sequence[tuple[str, dict[str, Any]]] = STRATEGY_VARIANTS,
 ) -> tuple[Memory, ...]:
     """Returns the memory of one rank for the configuration, and for each of `alternatives` that it supports.
@@ -126,7 +126,7 @@ def estimate_memory_by_strategy(
     tokens, loss_tokens, sequences: size of a micro-batch.
     on_gpu: whether the device has separate memory.
     limit_bytes: memory of a rank on the device.
-    has_split_turns: whether a conversation can take several passes, which then accumulate gradients.
+    accumulated: whether a step can take several passes, which then accumulate gradients.
     """
     blocks = list(get_decoder_blocks(module.model))
     hidden_size = module.model.config.get_text_config().hidden_size
@@ -166,7 +166,7 @@ def estimate_memory_by_strategy(
             precision=precision,
             on_gpu=on_gpu,
             chosen=variant is config,
-            has_split_turns=has_split_turns,
+            accumulated=accumulated or (variant.strategy == "single" and config.cluster.max_workers > 1),
         )
         needed_bytes = memory.peak if on_gpu else memory.peak + memory.host
         estimates.append(replace(memory, fits=needed_bytes <= limit_bytes))
@@ -194,7 +194,7 @@ def _estimate_memory(
     precision: str,
     on_gpu: bool,
     chosen: bool,
-    has_split_turns: bool = False,
+    accumulated: bool,
 ) -> Memory:
     is_fsdp = config.strategy == "fsdp"
     stage = _get_zero_stage(config)
@@ -245,7 +245,6 @@ def _estimate_memory(
         host += (_count_bytes(trained) + full_state) // shards
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
     buffers = _estimate_buffers(config, module, blocks, zero_settings, FP32 // 2 if converted else None)
-    accumulated = has_split_turns or config.count_gradient_accumulation_steps(ranks) > 1
     holds_gradients = accumulated or config.strategy == "ddp"  # DDP's buckets stay allocated between steps
     traced = trace(is_fsdp or stage > 1, holds_gradients, converted)
     pass_peak = device_weights + device_state + buffers.gathered + traced.peak

@@ -20,12 +20,14 @@ class Plan(ReadableResult):
 
     data_source: how the number of rows was determined (data/estimate.py).
     rejected: unusable rows by reason, among the rows that were read.
-    sequences: number of training sequences before packing.
+    sequences: number of training sequences.
     examples: the same, but a conversation counts once even if the template splits its turns.
     tokens, computed_tokens: the tokens of all steps, with and without the repeats of shared prefixes.
     sharing_obstacle: what keeps the run from sharing prefixes, or an empty string.
-    packed_sequences_per_step: number of packed sequences in a global batch.
-    auto_settings: the batch size, epochs and packing that `auto` chose, as command-line overrides.
+    global_batch_size: number of examples in a step.
+    pass_tokens: the size of the largest forward pass, for which the memory is planned.
+    idle_ratio: the share of their time that workers wait for each other, which the duration includes.
+    auto_settings: the batch size, epochs and pass size that `auto` chose, as command-line overrides.
     gradient_checkpointing: its value, with `auto` resolved.
     checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).
@@ -57,7 +59,9 @@ class Plan(ReadableResult):
     tokens: int
     computed_tokens: int
     sharing_obstacle: str
-    packed_sequences_per_step: int
+    global_batch_size: int
+    pass_tokens: int
+    idle_ratio: float
     auto_settings: str
     tokens_per_step: int
     loss_token_ratio: float
@@ -90,8 +94,8 @@ class Plan(ReadableResult):
 def format_plan(plan: Plan) -> list[str]:
     """Returns the output of `raylm plan`."""
     sequences = format_count(plan.sequences, "sequence")
-    examples = format_count(round(plan.examples / max(1, plan.steps_per_epoch[0])), "example")
-    step_size = f"about {examples} (batch size {plan.packed_sequences_per_step})"
+    step_size = format_count(plan.global_batch_size, "example")
+    idling = f"; workers are idle {plan.idle_ratio:.0%} of the time" if plan.workers > 1 else ""
     percent = 100 * plan.trainable_parameters / plan.parameters
     qualifier, source = {
         "cache": ("", "from the tokenization cache"),
@@ -121,6 +125,7 @@ def format_plan(plan: Plan) -> list[str]:
     lines += [
         f"steps           {qualifier}{plan.steps:,} ({qualifier}{epochs} per epoch), each with {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
+        f"passes          up to {plan.pass_tokens:,} tokens{idling}",
         f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         *_format_time(plan.duration),

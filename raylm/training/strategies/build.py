@@ -26,7 +26,7 @@ def build_strategy(
         from raylm.training.strategies.deepspeed import DeepspeedStrategy
 
         hidden_size = module.model.config.get_text_config().hidden_size
-        engine_config = build_deepspeed_config(config, hidden_size=hidden_size, world_size=world_size)
+        engine_config = build_deepspeed_config(config, hidden_size=hidden_size)
         blank_image = BatchReader(config.model).make_blank_image_batch
         return DeepspeedStrategy(module, build_optimizer, device, engine_config, precision, blank_image)
     parking = None

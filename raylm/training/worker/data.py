@@ -1,4 +1,4 @@
-"""A worker's view of the data: it turns packed windows into this rank's micro-batches.
+"""A worker's view of the data: it turns windows into this rank's micro-batches.
 
 Every rank sees the same windows in the same order, plans the same passes, and takes every `world_size`-th one. So a
 step has the same rows with any number of workers, which Ray Train's `get_dataset_shard` can't guarantee.
@@ -11,17 +11,19 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from raylm.data.batching.passes import Pass
-from raylm.data.batching.reader import FetchWindow, StepReader, StepRows
+from raylm.data.batching.passes import EMPTY_PASS, Pass, plan_passes
+from raylm.data.batching.reader import FetchWindow, StepReader, StepRows, split_by_tokens
 from raylm.data.batching.sampler import BatchOrder
-from raylm.data.tokenization.table import TokenTable
+from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.training.callbacks.base import Run
-from raylm.training.run_length import get_evaluation_batch_size, get_pass_options
 
 if TYPE_CHECKING:
     from raylm.data.batching.batch import PackedBatch
     from raylm.data.batching.prefetch import BatchReader
     from raylm.rollouts.collector import RolloutCollector
+
+_GROUP_ROUNDS = 8
+"""Outside of training steps, about this many rounds of passes are planned together."""
 
 
 @dataclass(slots=True)
@@ -32,8 +34,8 @@ class WorkerData:
     order: BatchOrder
     fetch_window: FetchWindow | None = None
     """Returns later windows from the feeder (training/feeder.py), if the run needs any."""
-    evaluation: tuple[TokenTable, BatchOrder] | None = None
-    """The evaluation rows and their order."""
+    evaluation: TokenTable | None = None
+    """The validation rows. Each of their datasets is one validation set."""
     prompts: TokenTable | None = None
     """The evaluation prompts, if the run generates rollouts for them."""
     _steps: StepReader | None = field(default=None, init=False)
@@ -45,16 +47,16 @@ class WorkerData:
 
     def read_evaluation(self, run: Run) -> "Iterable[PackedBatch]":
         """Returns this rank's batches from all evaluation sets. All ranks get the same number."""
-        return chain.from_iterable(self._read_own(run, self._iter_evaluation()))
+        return chain.from_iterable(self._read_own(run, self._iter_evaluation(run)))
 
     def read_unknown(self, run: Run, known_digests: np.ndarray) -> "Iterable[PackedBatch]":
         """Returns this rank's share of the training and evaluation rows that the reference model has yet to score."""
         training = StepReader(self.first_window, self.order, self.fetch_window).iter_missing_rows(
-            known_digests, packed_length=run.config.packed_length, batch_size=get_evaluation_batch_size(run.config)
+            known_digests, _count_group_tokens(run)
         )
         known = set(known_digests.tolist())
         evaluation = (
-            step for step in self._iter_evaluation() if not known.issuperset(step.table.digests[step.rows].tolist())
+            step for step in self._iter_evaluation(run) if not known.issuperset(step.table.digests[step.rows].tolist())
         )
         return chain.from_iterable(self._read_own(run, chain(training, evaluation)))
 
@@ -76,6 +78,17 @@ class WorkerData:
         steps = self._open_steps(run)
         return RolloutCollector(job.config, job.run.rollouts, steps, engines, self.prompts, attempt=job.attempt_number)
 
+    def count_typical_passes(self, run: Run) -> int:
+        """Returns a rank's number of passes in the first step, or a guess if that depends on rollouts."""
+        from raylm.training.passes import get_pass_options
+
+        if run.config.objective.is_online:
+            return self.order.global_batch_size
+        table = self.first_window
+        rows = table.list_sequences(self.order.list_examples(table, epoch=0)[: self.order.global_batch_size])
+        options = get_pass_options(run)
+        return len(plan_passes(gather_examples(table, rows), options)) // options.world_size
+
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""
         step = run.step
@@ -88,20 +101,29 @@ class WorkerData:
             self._steps = StepReader(self.first_window, self.order, self.fetch_window, run.job.read_window_start())
         return self._steps
 
-    def _iter_evaluation(self) -> Iterable[StepRows]:
-        return StepReader(*self.evaluation).iter_steps() if self.evaluation else ()
+    def _iter_evaluation(self, run: Run) -> Iterator[StepRows]:
+        if table := self.evaluation:
+            for number in np.unique(table.weights.sources).tolist():
+                rows = np.flatnonzero(table.weights.sources == number)
+                yield from split_by_tokens(table, rows, _count_group_tokens(run), eval_set=number)
 
     def _read_own(self, run: Run, steps: Iterable[StepRows]) -> "Iterator[list[PackedBatch]]":
         from raylm.data.batching.prefetch import BatchReader
+        from raylm.training.passes import get_pass_options
 
         def plan_own_passes(step: StepRows) -> list[Pass]:
-            strategy = run.strategy
-            options = get_pass_options(
-                run.config, shares_prefixes=strategy.module.shares_prefixes, world_size=strategy.world_size
-            )
-            passes = step.plan_passes(run.config.training.micro_batch_size, options)
-            return passes[strategy.rank :: strategy.world_size]
+            options = get_pass_options(run)
+            passes = plan_passes(gather_examples(step.table, step.rows), options)
+            # The ranks of a sequence-parallel group take turns reading its passes, and then split each one.
+            group_size = run.config.training.sequence_parallel_size
+            group, member = divmod(run.strategy.rank, group_size)
+            passes = passes[group :: options.world_size]
+            return (passes + [EMPTY_PASS] * (-len(passes) % group_size))[member::group_size]
 
         if self._batches is None:
             self._batches = BatchReader(run.config.model)
         return self._batches.read(steps, plan_own_passes)
+
+
+def _count_group_tokens(run: Run) -> int:
+    return _GROUP_ROUNDS * run.strategy.world_size * max(run.config.training.pass_tokens, run.config.max_seq_len)

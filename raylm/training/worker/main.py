@@ -110,6 +110,7 @@ def train_worker(
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
     strategy = load_checked(use, device, precision, place_model)
+    strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
     strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
@@ -166,7 +167,7 @@ def build_callbacks(
     if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
         from raylm.training.callbacks.gradient_check import GradientCheck
 
-        yield GradientCheck(lisa)
+        yield GradientCheck(lisa, num_passes=data.count_typical_passes(run))
     if config.objective.spec.needs_reference:
         from raylm.training.callbacks.reference import Reference
 
@@ -202,7 +203,7 @@ def build_callbacks(
     if data.evaluation and run.strategy.rank == 0 and can_generate and not run.job.is_trial:
         from raylm.training.callbacks.completions import SampleCompletions
 
-        yield SampleCompletions(data.evaluation[0])
+        yield SampleCompletions(data.evaluation)
     if config.evaluation and not run.job.replay:
         from raylm.training.callbacks.tasks import TaskScores
 

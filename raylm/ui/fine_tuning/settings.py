@@ -9,9 +9,8 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig, get_default_learning_rate
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
-from raylm.models.folder import read_config_json
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
-from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, build_recipe_settings, list_models
+from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.utils.cores import count_cores
@@ -81,14 +80,13 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.eval": sources[1] if request.validation_file else None,
         "data.eval_ratio": request.eval_ratio or None,
         "data.system": request.system or None,
-        "data.max_seq_len": request.max_seq_len or _choose_max_seq_len(model_path),
+        "data.max_seq_len": request.max_seq_len or (MAX_SEQ_LEN if request.model in MODEL_RECIPES else None),
         "data.allow_image_paths": False,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),
         "lora.rank": request.lora_rank,
-        "data.packing": False if request.options.batch_size else None,  # OpenAI's batch size counts rows
-        "training.global_batch_size": request.options.batch_size or "auto",
-        "training.num_epochs": request.options.n_epochs or "auto",
+        "training.global_batch_size": request.options.batch_size,
+        "training.num_epochs": request.options.n_epochs,
         "training.max_steps": request.max_steps,
         "cluster.num_workers": request.num_workers if request.num_workers > 1 else None,
     }
@@ -101,10 +99,3 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
     if request.validation_file or request.eval_ratio:
         settings |= {"training.eval_on_start": True, "training.evals_per_epoch": 1}
     return {key: value for key, value in settings.items() if value is not None}
-
-
-def _choose_max_seq_len(model: str) -> int:
-    """Returns the length of the recipes, or the context of the model if it is shorter."""
-    model_config = read_config_json(model)
-    text_config = model_config.get("text_config") or model_config
-    return min(MAX_SEQ_LEN, int(text_config.get("max_position_embeddings") or MAX_SEQ_LEN))

@@ -30,7 +30,7 @@ def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[
     A preference pair contributes both chosen and rejected, and a prompt-only row its prompt. Raises DataError if the
     files are unreadable or have no usable row.
     """
-    config = config.model_copy(update={"max_seq_len": _NO_LIMIT})
+    config = config.model_copy(update={"max_seq_len": _NO_LIMIT, "chunk_len": None})
     files = list_files(config.train)
     tokenizer = build_row_tokenizer(files, config, source)
     file_indices = range(0, len(files), math.ceil(len(files) / _MAX_FILES))

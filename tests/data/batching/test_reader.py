@@ -1,4 +1,4 @@
-"""The steps of a run over several windows are those of one list of all packed sequences, however they are read."""
+"""The steps of a run over several windows are those of one list of all examples, however they are read."""
 
 from collections.abc import Iterable
 from itertools import islice
@@ -8,11 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylm.data.batching.reader import StepRows
+from raylm.data.batching.reader import StepRows, split_by_tokens
 from raylm.data.batching.sampler import WindowStart
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
 from tests.data.batching.support import WindowedRun
+from tests.data.support import make_length_table
 
 RUNS = st.builds(
     WindowedRun,
@@ -20,17 +21,12 @@ RUNS = st.builds(
     global_batch_size=st.sampled_from([1, 2, 3, 4, 6]),
     num_epochs=st.integers(1, 3),
     max_steps=st.none() | st.integers(1, 8),
-    packing=st.booleans(),
 )
 
 
-def _describe(steps: Iterable[StepRows]) -> list[tuple[int, list[list[int]]]]:
+def _describe(steps: Iterable[StepRows]) -> list[tuple[int, list[int]]]:
     """Returns steps in the form of `WindowedRun.list_steps`."""
-    described = []
-    for step in steps:
-        tokens = (int(ids[0]) for ids in gather_sequences(step.table, step.rows).input_ids)
-        described.append((step.epoch, [list(islice(tokens, size)) for size in step.packed_sizes]))
-    return described
+    return [(step.epoch, [int(ids[0]) for ids in gather_sequences(step.table, step.rows).input_ids]) for step in steps]
 
 
 @given(RUNS, st.data())
@@ -39,7 +35,8 @@ def test_a_run_has_the_steps_of_all_windows_from_any_start(run: WindowedRun, dat
     expected = run.list_steps()
     reader = run.open()
     assert _describe(reader.iter_steps()) == expected
-    assert len(set(run.fetched)) == len(run.fetched), "each window is fetched once"
+    once_per_epoch = list(range(1, len(run.sizes))) * (expected[-1][0] + 1)
+    assert run.fetched == once_per_epoch[: len(run.fetched)]
     step = data.draw(st.integers(0, reader.order.num_steps))
     for read_steps in (0, step, reader.order.num_steps):
         earlier = run.open()
@@ -55,7 +52,7 @@ def test_steps_can_be_read_in_any_order(run: WindowedRun, data: st.DataObject) -
     reader = run.open()
     for step in data.draw(st.lists(st.integers(0, len(expected) - 1), max_size=8)):
         assert _describe([reader.get_step(step)]) == [expected[step]]
-        assert expected[step][1][0][0] in reader.get_table(step).digests
+        assert expected[step][1][0] in reader.get_table(step).digests
 
 
 def test_a_resumed_run_reads_no_earlier_window() -> None:
@@ -66,19 +63,16 @@ def test_a_resumed_run_reads_no_earlier_window() -> None:
     assert [reader.find_start(step) for step in range(10)] == starts
     run.fetched.clear()
     list(run.open(WindowStart(1, 1, 13)).iter_steps(start_step=7))
-    assert run.fetched == [(1, 1), (1, 2)]
+    assert run.fetched == [1, 2]
 
 
-@pytest.mark.parametrize(
-    ("max_steps", "fetched"), [(2, []), (3, [(0, 1)]), (4, [(0, 1), (0, 2)]), (5, [(0, 1), (0, 2), (1, 0)])]
-)
-def test_no_window_after_the_last_step_is_fetched(max_steps: int, fetched: list[tuple[int, int]]) -> None:
+@pytest.mark.parametrize(("max_steps", "fetched"), [(2, []), (3, [1]), (4, [1, 2]), (6, [1, 2]), (7, [1, 2, 1])])
+def test_no_window_after_the_last_step_is_fetched(max_steps: int, fetched: list[int]) -> None:
     run = WindowedRun([4, 2, 1], 2, num_epochs=2, max_steps=max_steps)
     reader = run.open()
     list(reader.iter_steps())
     reader._thread.shutdown()
     assert run.fetched == fetched
-    assert reader.order.needs_feeder == bool(fetched)
 
 
 def test_the_next_window_is_fetched_before_a_step_needs_it() -> None:
@@ -86,7 +80,7 @@ def test_the_next_window_is_fetched_before_a_step_needs_it() -> None:
     reader = run.open()
     reader.get_step(0)
     reader._thread.shutdown()
-    assert run.fetched == [(0, 1)]
+    assert run.fetched == [1]
 
 
 @pytest.mark.parametrize(("sizes", "num_steps"), [([2, 2, 2], 2), ([2, 1, 2], 1), ([2, 3, 2], 2)])
@@ -116,9 +110,12 @@ def test_epochs_that_end_before_the_estimate_are_an_error() -> None:
 @settings(max_examples=50)
 @given(RUNS, st.sets(st.sampled_from([0, 1, 100, 102, 200, 999])))
 def test_missing_batches_have_each_unknown_row_of_the_run_once(run: WindowedRun, known: set[int]) -> None:
-    used = {token for _, packed in run.list_steps() for tokens in packed for token in tokens}
-    steps = list(run.open().iter_missing_rows(np.array(list(known), np.uint64), packed_length=7, batch_size=2))
-    assert sorted(token for _, packed in _describe(steps) for tokens in packed for token in tokens) == sorted(
-        used - known
-    )
-    assert all(0 < step.table.lengths[step.rows].sum() <= 14 for step in steps)
+    used = {token for _, tokens in run.list_steps() for token in tokens}
+    steps = list(run.open().iter_missing_rows(np.array(list(known), np.uint64), num_tokens=7))
+    assert sorted(token for _, tokens in _describe(steps) for token in tokens) == sorted(used - known)
+    assert all(0 < step.table.lengths[step.rows].sum() < 7 + 4 for step in steps)
+
+
+def test_groups_of_tokens_keep_a_conversation_together() -> None:
+    groups = split_by_tokens(make_length_table([4, 4, 30, 0, 0, 5, 5]), np.arange(7), 10, eval_set=2)
+    assert [(group.epoch, group.rows.tolist()) for group in groups] == [(2, [0, 1]), (2, [2, 3, 4]), (2, [5, 6])]

@@ -182,7 +182,7 @@ def test_the_stored_rows_are_text_that_gives_the_evaluated_tokens(
     section = _configure(model, tmp_path / "held-out.jsonl").data
     stored, _ = tokenize_files(section.train, section, resolved.tokenizer)
     columns = ["input_ids", "loss_mask", "images"]
-    assert stored.stored.select(columns).to_pylist() == evaluation[0].stored.select(columns).to_pylist()
+    assert stored.stored.select(columns).to_pylist() == evaluation.stored.select(columns).to_pylist()
 
 
 def test_a_single_row_cannot_be_split(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def _list_rows(config: TrainConfig, folder: Path) -> tuple[Rows, Rows]:
     tables = [data.table, *(select_training_rows(config, *reader.read(number), data.held_out)[0] for number in later)]
     assert data.evaluation
     trained = {(row["file"], row["index"]) for table in tables for row in table.stored.to_pylist()}
-    return trained, {(row["file"], row["index"]) for row in data.evaluation[0].stored.to_pylist()}
+    return trained, {(row["file"], row["index"]) for row in data.evaluation.stored.to_pylist()}
 
 
 @pytest.mark.parametrize("window_bytes", [2**20, 3000])

@@ -33,6 +33,7 @@ def test_training_rows_are_compared_with_each_other_and_with_evaluation_rows_and
     write_rows(Path("quiz.jsonl"), [{"q": text} for text in (prompts[7], prompts[8], *others)])
     Path("quiz.yaml").write_text(f"tasks: {{quiz: {{data: quiz.jsonl, prompt: '{writer.write(30)} {{{{ q }}}}'}}}}")
     settings = [f"model.path={tiny_model_dir}", "data.eval=[eval.jsonl, tokens.jsonl]", "evaluation.tasks=quiz.yaml"]
+    settings.append("data.max_seq_len=1024")  # more than the tiny model's context
     assert main(["data", "stats", "train.jsonl", *settings, "--json"]) == 0
     stats = json.loads(capsys.readouterr().out)
     counts = {name: (summary["count"], summary["rows"]) for name, summary in stats["near_duplicates"].items()}
@@ -90,7 +91,7 @@ def test_many_copies_of_one_training_row_are_no_instruction(
     write_rows(tmp_path / "train.jsonl", [chat(ticket, "yes"), chat(writer.write(), "yes"), {"input_ids": [5, 6, 7]}])
     prompts = [*(writer.change(ticket) for _ in range(10)), *(writer.write() for _ in range(10))]
     file = write_rows(tmp_path / "eval.jsonl", [chat(prompt, "yes") for prompt in prompts])
-    assert count(tmp_path, tiny_model_dir, capsys, f"data.eval={file}")["data.eval"] == 10
+    assert count(tmp_path, tiny_model_dir, capsys, f"data.eval={file}", "data.max_seq_len=1024")["data.eval"] == 10
 
 
 def test_the_statistics_need_neither_evaluation_rows_nor_tasks_nor_a_cluster(

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylm.data.batching.sampler import PackingOptions
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.sources.pieces import DataPiece
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.windows import PiecePart, assign_windows
 from tests.data.remote_support import put
-from tests.data.support import make_piece_source, make_texts, write_rows
+from tests.data.support import make_length_table, make_piece_source, make_texts, write_rows
 
 FILES = [SourceFile("a/1"), SourceFile("a/2"), SourceFile("b", source=1), SourceFile("c", source=2)]
 SIZES = st.lists(st.lists(st.tuples(st.integers(1, 9), st.integers(9, 99)), max_size=6), max_size=len(FILES))
@@ -122,11 +122,11 @@ def test_a_small_compressed_dataset_is_spread_over_the_epoch(
         paths.append(f"s3://data/{name}" if is_remote else str(file))
     source = make_piece_source(tmp_path, paths, piece_bytes=8192)
     windows = assign_windows(source.list_pieces(), source.files, window_bytes=21_000, shuffle=True, seed=0)
-    options = PackingOptions(64, packing=True, shuffle=True, seed=0)
+    order = BatchOrder(1, 0, ())
     epoch = []
     for number, parts in enumerate(windows):
         is_small = np.array([file for file, _ in _list_rows(parts)])
-        epoch.append(is_small[options.plan_window(np.full(len(is_small), 16), None, epoch=0, window=number).sequences])
+        epoch.append(is_small[order.list_examples(make_length_table([16] * len(is_small)), epoch=0, window=number)])
     ratios = np.concatenate(epoch).reshape(10, 2000).mean(axis=1)
     assert len(windows) == 23
     assert 0.04 <= ratios.min() <= ratios.max() <= 0.06

@@ -13,6 +13,7 @@ from raylm.data.tokenization.source import TokenizerSource
 FILE = SourceFile("a.jsonl")
 ROW_SETTINGS = {
     "max_seq_len": 33,
+    "chunk_len": 33,
     "loss_on": "all",
     "truncation": "keep_start",
     "allow_special_tokens": True,
@@ -42,7 +43,7 @@ def test_settings_of_the_dataset_and_the_vocabulary_change_the_key(tokenizer: An
 
 def test_settings_of_the_order_keep_the_key(tokenizer: Any) -> None:
     file = SourceFile("b.parquet", source=1, weight=2)
-    options = {"shuffle": False, "packing": False, "window_bytes": 999, "eval_ratio": 0.1, "on_bad_row": "quarantine"}
+    options = {"shuffle": False, "window_bytes": 999, "eval_ratio": 0.1, "on_bad_row": "quarantine"}
     assert _compute_key(tokenizer, file, **options) == _compute_key(tokenizer)
 
 

@@ -279,3 +279,16 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
         make_piece_source(tmp_path, tmp_path / "in", piece_bytes=512, cache=False).list_pieces()
     assert type(caught.value) is DataError
     assert names[-1] == "raylm-index"
+
+
+@pytest.mark.parametrize(("name", "is_fused"), [("a.jsonl", True), ("a.jsonl.gz", False)])
+def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
+    name: str, is_fused: bool, ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dataset = open_windows(tiny_model_dir, tmp_path, write_rows(tmp_path / "in" / name, ROWS), piece_bytes=512)
+    executions = []
+    monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(self))
+    for is_background in (False, True):
+        reader = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=is_background)
+        assert _describe(reader.read_all()) == _read_plainly(dataset)
+        assert ("FlatMap(read_pieces)->FlatMap(tokenize_piece)" in executions[-1].stats()) == is_fused

@@ -140,6 +140,6 @@ def test_a_key_without_a_value_exists(key: str) -> None:
 
 
 def test_a_wrong_setting_would_be_seen() -> None:
-    assert len(list_settings()) > 40
+    assert len(list_settings()) >= 40
     with pytest.raises(ConfigError):
         load_config(TrainConfig, MODEL, ["lisa.activated_layers=1"])

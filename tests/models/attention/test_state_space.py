@@ -12,11 +12,10 @@ import transformers
 from transformers.models.qwen3_5 import modeling_qwen3_5
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import ModelError
 from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY
 from raylm.models.layerwise import run_in_fp32
 from raylm.models.load import load_as_stored
-from raylm.objectives.module import LossModule, verify_model_outputs
+from raylm.objectives.module import LossModule, PackingError, verify_model_outputs
 from tests.models.test_families import BATCH, EXPERTS, FAMILIES, IDS, _eager_losses, _model
 from tests.published import Published
 
@@ -60,7 +59,7 @@ def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
 
 def test_a_mixer_with_its_own_convolution_is_refused_for_packing() -> None:
     module = LossModule(_model("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}, "eager"))
-    with pytest.raises(ModelError, match=r"RecurrentGemmaRecurrentBlock.* apart\. Set data\.packing=false"):
+    with pytest.raises(PackingError, match=r"RecurrentGemmaRecurrentBlock.* apart\."):
         verify_model_outputs(module, "m", packing=True)
 
 

@@ -52,7 +52,7 @@ DESCRIPTIONS = {
 """Name of a form -> its models, and the special properties of its files."""
 FULLY_TRAINED = ("qwen3_tied", "qwen3_5_moe", "glm4_moe", "gemma4_e", "gpt_oss")
 FULL = "training.method=full"
-SHORT = ("training.max_steps=1", "training.global_batch_size=2", "optimizer.learning_rate=2e-2")
+SHORT = ("training.max_steps=1", "training.global_batch_size=8", "optimizer.learning_rate=2e-2")
 MTP_LAYER = "model.layers.3."
 """Of GLM."""
 NEVER_TRAINED = (

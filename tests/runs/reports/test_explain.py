@@ -51,7 +51,7 @@ def run(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     for number in WRONG:
         texts[number] = "zzqx kkwv jjyx qqzp vvkk xxzz wqkj"
     (folder / "rows.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
-    overrides = ["training.global_batch_size=4", f"training.num_epochs={EPOCHS}", "data.packing=false"]
+    overrides = ["training.global_batch_size=4", f"training.num_epochs={EPOCHS}"]
     overrides += [f"data.train={folder}/rows.jsonl", "checkpoint.interval_steps=3", "optimizer.learning_rate=0.01"]
     config = make_config(tiny_model_dir, folder / "run", *overrides)
     with pytest.raises(ZeroDivisionError):
@@ -168,7 +168,7 @@ def test_a_row_whose_loss_is_not_finite_comes_first(tiny_model_dir: Path, tmp_pa
     model.save_pretrained(shutil.copytree(tiny_model_dir, tmp_path / "model"))
     rows = [{"input_ids": [5, 250 if number == 6 else 7 + number, 9, 10]} for number in range(8)]
     (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    settings = (f"data.train={tmp_path}/rows.jsonl", "data.packing=false", "data.shuffle=false")
+    settings = (f"data.train={tmp_path}/rows.jsonl", "training.global_batch_size=4", "data.shuffle=false")
     with pytest.raises(TrainingError, match=r"step 2: the loss is nan.*`raylm explain RUN` shows bad rows"):
         train(make_config(tmp_path / "model", tmp_path / "run", *settings))
     for explained in (raylm.explain(tmp_path / "run", count=1), raylm.explain(tmp_path / "run", step=2, count=1)):

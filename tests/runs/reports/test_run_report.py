@@ -190,7 +190,7 @@ def test_the_rate_is_compared_with_the_default_of_the_method(method: str, rate: 
 def test_settings_as_a_list(tmp_path: Path) -> None:
     sources = ["d", {"path": "e", "weight": 2}]
     base = {"model": {"path": "m"}, "data": {"train": sources}, "training": {"method": "lora"}, "lora": {"rank": 16}}
-    config = load_config(TrainConfig, base, ["optimizer.learning_rates={head: 0.1}", "training.micro_batch_size=1"])
+    config = load_config(TrainConfig, base, ["optimizer.learning_rates={head: 0.1}", "data.shuffle=true"])
     assert config.flatten_changed_settings() == {
         "model.path": "m",
         "data.train": [{"path": "d"}, {"path": "e", "weight": 2.0}],

@@ -74,7 +74,7 @@ def test_all_ranks_stop_if_one_asks(pool: Ranks, tiny_model_dir: Path, tmp_path:
     _check_stopped(pool.run(2, train_rank, config, ROWS)[0], config)
     setting = f"training.callbacks=['{__name__}:StopOnLastRank']"
     pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "last", *common, setting), ROWS)
-    calls = ["start", "before 0 of 2", "after 1", "before 1 of 2", "after 2", "save"]
+    calls = ["start", "before 0 of 3", "after 1", "before 1 of 2", "after 2", "save"]
     assert [(tmp_path / "last" / f"calls-{rank}").read_text().split("\n") for rank in (0, 1)] == [calls, calls]
     assert (tmp_path / "last" / "stopped.txt").read_text() == "a callback on another rank requested it"
 

@@ -13,13 +13,16 @@ import torch
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.data.batching.batch import PackedBatch
+from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import ConfigError, DataError
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.reports.run_report import write_run_report
 from raylm.training.callbacks.base import Run, StepResult
 from raylm.training.callbacks.interval import Interval
-from raylm.training.run_length import plan_evaluation
-from tests.training.support import Rows, find_sequences, make_config, make_plan, run_in_process
+from raylm.training.datasets import check_validation_sets
+from tests.data.support import make_length_table
+from tests.given_data import GivenData
+from tests.training.support import Rows, make_config, make_plan, run_in_process
 
 ROWS = Rows()
 
@@ -68,20 +71,21 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
     assert "eval/a/loss" in write_run_report(tmp_path / "both").read_text()
 
 
-def test_the_plan_goes_through_one_set_after_the_other() -> None:
-    config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]", "data.packing=false")
-    lengths = np.array([9, 8, 7, 6, 5])
-    plan = plan_evaluation(config, lengths, np.array([0, 0, 1, 1, 1]))
-    steps = [find_sequences(plan, step, 0, plan.global_batch_size) for step in range(plan.num_steps)]
-    assert [(epoch, rows.tolist()) for epoch, rows in steps] == [(0, [0, 1]), (1, [2, 3, 4])]
+def test_validation_goes_through_one_set_after_the_other() -> None:
+    config = make_config(Path("m"), Path("r"), "data.eval=[a.json,b.json]")
+    table = make_length_table([9, 8, 7, 6, 5], SourceWeights(np.array([0, 0, 1, 1, 1]), np.ones(2)))
+    run = Run(SimpleNamespace(config=config), SimpleNamespace(world_size=1))  # type: ignore[arg-type]
+    groups = GivenData(evaluation=table)._iter_evaluation(run)
+    assert [(group.epoch, group.rows.tolist()) for group in groups] == [(0, [0, 1]), (1, [2, 3, 4])]
+    check_validation_sets(config, table)
     with pytest.raises(DataError, match=r"data\.eval: b\.json: has no usable rows"):
-        plan_evaluation(config, lengths, np.zeros(5, int))
+        check_validation_sets(config, make_length_table([9], SourceWeights(np.zeros(1, int), np.ones(2))))
 
 
 def test_evaluations_and_checkpoints_per_epoch_end_with_the_epochs(tiny_model_dir: Path, tmp_path: Path) -> None:
     """Also if the run resumes between them."""
     settings = ["data.eval=unused.json", "training.evals_per_epoch=2", "checkpoint.saves_per_epoch=1"]
-    settings += ["training.global_batch_size=1", "checkpoint.keep_last=9", "data.max_seq_len=128"]
+    settings += ["training.global_batch_size=6", "checkpoint.keep_last=9", "training.micro_batch_tokens=128"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     plan = make_plan(config, ROWS)
     first, second = plan.steps_per_epoch

@@ -131,11 +131,11 @@ def test_a_gradient_that_is_not_finite_in_one_row_stops_the_run(
         _check(tiny_model_dir, tmp_path, CHECK, "model.attention=segments")
 
 
-@pytest.mark.parametrize("global_batch_size", [1, 2])
+@pytest.mark.parametrize(("global_batch_size", "accumulates"), [(1, False), (2, False), (8, True)])
 def test_the_check_has_the_autocast_of_the_steps(
-    global_batch_size: int, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    global_batch_size: int, accumulates: bool, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, the steps would not use the compiled blocks that were checked."""
+    """Otherwise, the steps would not use the compiled blocks that were checked. Two rows fit into one pass."""
     forward = LossModule.forward
     keeps_copies = set()
 
@@ -146,7 +146,7 @@ def test_the_check_has_the_autocast_of_the_steps(
     monkeypatch.setattr(LossModule, "forward", record)
     settings = ["training.precision=bf16", "training.max_steps=1", f"training.global_batch_size={global_batch_size}"]
     run_in_process(make_config(tiny_model_dir, tmp_path, CHECK, *settings), Rows())
-    assert keeps_copies == {global_batch_size > 1}
+    assert keeps_copies == {accumulates}
 
 
 def test_a_single_process_holds_one_gradient_at_a_time(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -198,9 +198,9 @@ def test_the_error_names_packing_if_only_packed_rows_are_wrong(
         return scale_gradient(right(*arguments, **options), 3 if is_packed else 1)
 
     monkeypatch.setattr(LlamaDecoderLayer, "forward", wrong)
-    with pytest.raises(ModelError, match=r"=eager\..* add .*data\.packing=false and training\.micro_batch_size=1"):
-        _check(tiny_model_dir, tmp_path, CHECK, "data.packing=true")
-    advice = ("model.attention=eager", "data.packing=false", "training.micro_batch_size=1")
+    with pytest.raises(ModelError, match=r"=eager\..* add .*training\.micro_batch_tokens=1"):
+        _check(tiny_model_dir, tmp_path, CHECK)
+    advice = ("model.attention=eager", "training.micro_batch_tokens=1")
     [message] = _check(tiny_model_dir, tmp_path, CHECK, *advice)
     assert message.startswith(AGREE)
 
@@ -215,6 +215,8 @@ def test_compiled_blocks_are_checked_and_then_used(
     for index in range(4):  # step 1 has two trees, and step 2 has none
         rows.ids[index] = np.repeat([3, 4 + index], [10, 20])
         rows.masks[index] = rows.ids[index] > 3
+        rows.ids[4 + index] = np.full(30, 10 + index)
+        rows.masks[4 + index] = rows.masks[index]
 
     def count_graphs(name: str, factor: float, *settings: str) -> int:
         def backend(graph: Any, _: Any) -> Any:
@@ -226,7 +228,7 @@ def test_compiled_blocks_are_checked_and_then_used(
         graphs.clear()
         torch.compiler.reset()
         common = ["training.compile=true", "training.max_steps=2", "training.precision=bf16"]
-        common += ["data.packing=false", "data.shuffle=false"]
+        common += ["training.global_batch_size=4", "data.shuffle=false"]
         config = make_config(tiny_model_dir, tmp_path / name, *common, *settings)
         with monkeypatch.context() as patch:
             patch.setattr(torch, "compile", partial(torch.compile, backend=backend))

@@ -214,7 +214,7 @@ def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Pat
 
 
 @pytest.mark.parametrize("shares_prefixes", [True, False])
-def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
+def test_micro_batches_exceed_the_limit_only_if_prompts_are_computed_once(
     alone: Any, recorded: Path, tiny_model_dir: Path, tmp_path: Path, shares_prefixes: bool
 ) -> None:
     class Sizes(Callback):
@@ -223,7 +223,7 @@ def test_micro_batches_exceed_a_row_only_if_prompts_are_computed_once(
 
     settings = [
         *OBJECTIVES["kl"],
-        "data.max_seq_len=20",
+        "training.micro_batch_tokens=20",
         f"model.attention={'segments' if shares_prefixes else 'sdpa'}",
     ]
     train_online(0, 1, online_config(tiny_model_dir, tmp_path, recorded, *settings), callbacks=(Sizes(),))

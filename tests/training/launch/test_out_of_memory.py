@@ -28,12 +28,12 @@ def _config(*overrides: str) -> TrainConfig:
 
 
 def test_the_message_of_torchs_cuda_allocator() -> None:
-    config = _config("training.micro_batch_size=2")
+    config = _config("training.micro_batch_tokens=8192")
     error = explain_memory(torch.OutOfMemoryError(GPU), config, phase="training", where="rank 1 on node-2")
     assert error is not None
     assert str(error).startswith(
         "rank 1 on node-2: out of GPU memory while training: 4.64 GiB more needed, 3.64 GiB of 94.97 GiB free. "
-        "Settings that save memory: training.micro_batch_size=1, training.gradient_checkpointing=true, "
+        "Settings that save memory: training.micro_batch_tokens=4096, training.gradient_checkpointing=true, "
         "training.gradient_checkpointing=offload (continue with training.resume=auto); in a new run, "
         "data.max_seq_len below 4096, "
     )
@@ -63,7 +63,7 @@ def test_other_errors_are_not_about_memory(text: str) -> None:
 
 CONFIGURATIONS = [
     (),
-    ("training.micro_batch_size=4", "training.gradient_checkpointing=2"),
+    ("training.micro_batch_tokens=16384", "training.gradient_checkpointing=2"),
     ("training.global_batch_size=1", "training.freeze=[embed_tokens]"),
     ("training.method=lora", "training.compile=true"),
     ("training.method=lisa", "lisa.num_active_layers=1"),
@@ -88,6 +88,14 @@ def test_each_setting_is_valid_and_new(overrides: tuple[str, ...], phase: str, o
 
 
 def test_nothing_is_left_at_the_limit() -> None:
-    limit = ("training.method=qlora", "training.gradient_checkpointing=offload", "training.global_batch_size=1")
+    limit = ("training.method=qlora", "training.gradient_checkpointing=offload", "training.micro_batch_tokens=1")
     assert list_memory_settings(_config(*limit), phase="training", on_gpu=True) == ["data.max_seq_len below 4096"]
     assert list_memory_settings(_config(*limit), phase="loading the model", on_gpu=True) == []
+
+
+@pytest.mark.parametrize(("longest", "advised"), [(500, ["1500"]), (2000, ["2000"]), (3000, [])])
+def test_smaller_passes_are_advised_only_down_to_the_longest_example(longest: int, advised: list[str]) -> None:
+    config = _config("training.micro_batch_tokens=3000")
+    settings = list_memory_settings(config, phase="training", on_gpu=True, longest=longest)
+    assert [setting.partition("=")[2] for setting in settings if "micro_batch_tokens" in setting] == advised
+    assert f"data.max_seq_len below {longest}" in settings

@@ -64,6 +64,7 @@ def test_a_token_of_qlora_on_8b_needs_at_most_370_kib(tmp_path: Path) -> None:
     model = save_without_weights(LlamaConfig(num_hidden_layers=3, **LLAMA_3_8B), tmp_path)
     peaks = []
     for tokens in (8192, 16384):
-        config = make_config(model, tmp_path, "training.method=qlora", f"data.max_seq_len={tokens}")
+        lengths = (f"data.max_seq_len={tokens}", f"training.micro_batch_tokens={tokens}")
+        config = make_config(model, tmp_path, "training.method=qlora", *lengths)
         peaks.append(plan_memory(config.replace_checkpointing("offload")).peak)
     assert 300 < (peaks[1] - peaks[0]) / 8192 / 1024 <= 370

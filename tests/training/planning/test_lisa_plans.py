@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 GIB = 2**30
 SMALL = {"hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32, "num_attention_heads": 32}
 TWO_BLOCKS = "lisa.num_active_layers=2"
-ACCUMULATION = "training.global_batch_size=8"
+ACCUMULATION = "training.global_batch_size=72"
 
 
 def _plan(folder: Path, sizes: dict[str, int], *settings: str) -> Plan:

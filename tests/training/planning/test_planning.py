@@ -60,7 +60,7 @@ def make_plan(one_block: Path, write_dataset: Any, tmp_path: Path) -> Any:
             "model": {"path": str(one_block)},
             "data": {"train": str(data), "max_seq_len": 256, "loss_on": "all", "cache": False},
             "run": {"dir": str(tmp_path / "run")},
-            "training": {"global_batch_size": 1, "num_epochs": 1, "precision": "fp32"},
+            "training": {"global_batch_size": 1, "micro_batch_tokens": 256, "num_epochs": 1, "precision": "fp32"},
         }
         return raylm.plan(base, list(overrides), tokens_per_second=100.0, **options)
 
@@ -78,7 +78,12 @@ def large_micro_batch(tmp_path: Path) -> list[str]:
     trace than many short ones."""
     data = tmp_path / "long.jsonl"
     data.write_text(json.dumps({"text": "x" * 500}))
-    return [f"data.train={data}", "data.max_seq_len=512", "training.micro_batch_size=8", "training.global_batch_size=8"]
+    return [
+        f"data.train={data}",
+        "data.max_seq_len=512",
+        "training.micro_batch_tokens=4096",
+        "training.global_batch_size=8",
+    ]
 
 
 def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, int]:
@@ -125,7 +130,7 @@ def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, i
 def test_planned_bytes_are_those_of_a_step(
     model: Path, plan_three_blocks: Any, overrides: list[str], accumulation: int
 ) -> None:
-    plan = plan_three_blocks(*overrides, f"training.global_batch_size={accumulation}")
+    plan = plan_three_blocks(*overrides, f"training.global_batch_size={16 if accumulation > 1 else 1}")
     held, highest = _steps(model, overrides, accumulation)
     row = plan.chosen
     assert row.weights + row.gradients + row.optimizer == pytest.approx(held, rel=0.005)
@@ -173,7 +178,7 @@ def test_bf16_keeps_products_in_half_the_bytes(make_plan: Any) -> None:
 
 def test_sharing_divides_what_is_held(plan_three_blocks: Any) -> None:
     """Exactly as ZeRO defines its stages: optimizer state, gradients too, weights too."""
-    rows = {row.name: row for row in plan_three_blocks("cluster.num_workers=2", "training.global_batch_size=2").memory}
+    rows = {row.name: row for row in plan_three_blocks("cluster.num_workers=2", "training.global_batch_size=32").memory}
     single = rows["single"]
     assert (single.workers, rows["ddp"].workers) == (1, 2)
     assert rows["ddp"].communication == 0  # gradients lie in the buckets that are exchanged
@@ -221,7 +226,12 @@ def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(
     short = tmp_path / "short.jsonl"
     short.write_text('{"text": "yes"}\n')
     small = "max_reuse_distance: 0, reduce_bucket_size: 1000"
-    settings = ["training.method=lisa", "lisa.num_active_layers=1", "data.max_seq_len=8", f"data.train={short}"]
+    settings = [
+        "training.method=lisa",
+        "lisa.num_active_layers=1",
+        "training.micro_batch_tokens=8",
+        f"data.train={short}",
+    ]
     plan = plan_three_blocks(*settings, f"deepspeed.config={{zero_optimization: {{{small}}}}}")
     single = next(row for row in plan.memory if row.name == "single")
     zero = plan.chosen
@@ -236,7 +246,7 @@ def test_zero_3_has_two_gradients_for_a_frozen_weight_and_copies_a_sub_group(
 @pytest.mark.slow
 def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_path: Path) -> None:
     options = ["training.global_batch_size=4", "training.num_epochs=2", "schedule.warmup_steps=3"]
-    options += ["data.max_seq_len=64", "export.enabled=false", "metrics.report_to=[]"]
+    options += ["data.max_seq_len=64", "training.micro_batch_tokens=64", "export.enabled=false", "metrics.report_to=[]"]
     plan = make_plan(*options)
     assert not (tmp_path / "run").exists()
     result = in_process.train(
@@ -274,10 +284,6 @@ def test_large_files_are_sampled(make_plan: Any, tmp_path: Path, monkeypatch: py
     assert plan.steps == pytest.approx(exact.steps, rel=0.05)
     assert plan.tokens == pytest.approx(exact.tokens, rel=0.05)
     assert any("about" in line for line in format_plan(plan))
-    monkeypatch.setattr("raylm.training.run_length.SAMPLE_SEQUENCES", 500)
-    packed_sample = make_plan(*large)
-    assert packed_sample.steps_per_epoch == pytest.approx(plan.steps_per_epoch, rel=0.05)
-    assert (packed_sample.steps, packed_sample.tokens) == pytest.approx((plan.steps, plan.tokens), rel=0.05)
     monkeypatch.setattr("raylm.data.estimate.MAX_SEQUENCES", 700)  # the estimate takes the same memory for any size
     small_table = make_plan(*large)
     assert (small_table.sequences, small_table.steps) == pytest.approx((plan.sequences, plan.steps), rel=0.05)
@@ -427,11 +433,12 @@ def test_state_that_one_rank_owns_is_planned_by_owner(plan_three_blocks: Any) ->
 
 def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) -> None:
     data = write_dataset([(f"Question {number}", "Yes") for number in range(160)])
-    automatic = ["training.global_batch_size=auto", "training.num_epochs=auto"]
+    automatic = ["training.global_batch_size=auto", "training.num_epochs=auto", "training.micro_batch_tokens=auto"]
     plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
-    assert plan.steps == 240
-    assert "each with about 2 examples (batch size 2)" in str(plan)
-    assert "auto            training.global_batch_size=2 training.num_epochs=3 data.packing=false" in format_plan(plan)
+    assert plan.steps == 200
+    assert "each with 2 examples" in str(plan)
+    chosen = "training.global_batch_size=2 training.num_epochs=2.5 training.micro_batch_tokens=1024"
+    assert f"auto            {chosen}" in format_plan(plan)
 
 
 BATCH = ("training.global_batch_size=2",)

@@ -52,7 +52,7 @@ def test_an_fp32_tensor_in_the_first_file_does_not_double_the_weights_of_qwen_3_
 def test_models_and_methods_without_a_recipe(
     name: str, method: str, weights_gib: float, max_peak_gib: float, tmp_path: Path
 ) -> None:
-    memory = _plan(write_config(name, tmp_path), method, "data.max_seq_len=2048")
+    memory = _plan(write_config(name, tmp_path), method, "data.max_seq_len=2048", "training.micro_batch_tokens=2048")
     assert memory.weights / GIB == pytest.approx(weights_gib, abs=0.1)
     assert memory.weights < memory.peak < max_peak_gib * GIB
 

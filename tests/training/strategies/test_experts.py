@@ -47,11 +47,12 @@ def test_ranks_take_the_steps_of_one_process(strategy: str, tmp_path: Path, pool
 def test_ranks_train_the_adapters_of_experts_as_one_process(
     strategy: str, precision: str, tmp_path: Path, pool: Ranks
 ) -> None:
-    """Rank 1 has an empty micro-batch in each step. GLM also has shared experts and a dense layer."""
+    """One rank has an empty micro-batch in each step. GLM also has shared experts and a dense layer."""
     base = build_published("glm4_moe", tmp_path / "base", n_routed_experts=8, num_experts_per_tok=2)
     settings = ["training.method=lora", "lora.expert_rank=3", f"training.precision={precision}"]
     settings += ["training.max_steps=2", "training.global_batch_size=3", "training.gradient_checkpointing=true"]
     settings += ["optimizer.name=sgd", "optimizer.weight_decay=0", "schedule.name=constant"]
+    settings += ["training.micro_batch_tokens=1"]
     run_in_process(make_config(base, tmp_path / "one", *settings), Rows())
     settings += [f"training.strategy={strategy}", "cluster.num_workers=[1,2]"]
     pool.run(2, train_rank, make_config(base, tmp_path / "two", *settings), Rows())

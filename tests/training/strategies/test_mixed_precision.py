@@ -87,7 +87,7 @@ def test_a_separate_output_layer_is_gathered_for_the_loss(
 
 
 def test_weights_are_converted_once_for_all_micro_batches(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """By default, autocast converts each matrix for each of the four micro-batches."""
+    """By default, autocast converts each matrix for each of the five micro-batches."""
     settings = ["training.precision=bf16", "training.max_steps=1", f"training.callbacks=[{__name__}:ForgetStart]"]
 
     class Recorder(TorchDispatchMode):

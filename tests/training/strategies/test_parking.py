@@ -34,12 +34,12 @@ SLOW = pytest.mark.slow
 STEPS = 6
 LISA = (
     *("training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=2", "run.seed=4"),
-    *("training.precision=bf16", f"training.max_steps={STEPS}", "training.global_batch_size=2"),
+    *("training.precision=bf16", f"training.max_steps={STEPS}", "training.global_batch_size=6"),
     *("checkpoint.interval_steps=1", "checkpoint.keep_last=9", "optimizer.learning_rate=1e-3"),
 )
 DDP = ("training.strategy=ddp", "cluster.num_workers=2")
 FSDP = ("training.strategy=fsdp", "cluster.num_workers=2")
-HSDP = (*FSDP, "cluster.num_workers=4", "fsdp.shard_size=2", "training.global_batch_size=4", "training.num_epochs=4")
+HSDP = (*FSDP, "cluster.num_workers=4", "fsdp.shard_size=2", "training.global_batch_size=16", "training.num_epochs=4")
 MLP_SIZE = 67
 """No number of ranks divides it."""
 BLOCK = 2 * 32 * 32 + 2 * 16 * 32 + 3 * MLP_SIZE * 32
@@ -112,7 +112,7 @@ def test_these_runs_select_a_block_again_and_never_select_another(models: dict[s
         ("bf16", (*FSDP, "training.gradient_checkpointing=true")),
         pytest.param("fp32", (), marks=SLOW),
         pytest.param("bf16", ("training.gradient_checkpointing=true", "optimizer.name=adamw_8bit"), marks=SLOW),
-        pytest.param("bf16", (*DDP, "training.global_batch_size=4", "training.num_epochs=4"), marks=SLOW),
+        pytest.param("bf16", (*DDP, "training.global_batch_size=16", "training.num_epochs=4"), marks=SLOW),
         pytest.param("fp32", (*FSDP, "optimizer.name=muon"), marks=SLOW),
         pytest.param("fp16", (*FSDP, "training.freeze=[q_proj, layers.1.mlp, embed_tokens]"), marks=SLOW),
         pytest.param("bf16", HSDP, marks=SLOW),

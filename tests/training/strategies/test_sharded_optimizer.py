@@ -145,7 +145,7 @@ def _state(run_dir: Path) -> dict[str, torch.Tensor]:
     return read_checkpoint(newest)
 
 
-ROWS = Rows(32)
+ROWS = Rows(36)
 RUN = ["optimizer.name=lamb", "optimizer.learning_rate=1e-2", "schedule.name=constant", "training.num_epochs=4"]
 LONG_WAY = [(FSDP, 2, 2), (ZERO_3, 2, 4), (FSDP, 3, 6), (ZERO_2, 2, 8), (ZERO_3, 3, 10), ([], 1, None)]
 SHORT_WAY = [(FSDP, 2, 2), (FSDP, 3, 5), ([], 1, None)]

@@ -88,7 +88,7 @@ def test_ranks_take_the_steps_of_one_process(
     pool: Ranks, reference: Any, tiny_model_dir: Path, tmp_path: Path, world_size: int, options: list[str], method: str
 ) -> None:
     """Includes different numbers of labels per rank, accumulation, clipping, and short last batches. With three
-    ranks, as in elastic runs, four micro-batches cannot be divided evenly."""
+    ranks, as in elastic runs, 16 examples cannot be divided evenly."""
     settings = [*COMMON, *options, *METHODS[method], f"cluster.num_workers=[1,{world_size}]"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     lines = pool.run(world_size, train_rank, config, ROWS)[0]
@@ -246,7 +246,7 @@ def test_copies_of_a_sharded_model_take_the_steps_of_one_process(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, method: str
 ) -> None:
     """Four ranks have two copies of the model, and a checkpoint has one. Two ranks resume from it, and then four."""
-    options = [*COMMON, *METHODS[method], "training.global_batch_size=4", "schedule.name=constant"]
+    options = [*COMMON, *METHODS[method], "schedule.name=constant"]
     copies = [*FSDP, "fsdp.shard_size=2", "cluster.num_workers=4"]
     lines: list[dict[str, Any]] = []
     for settings, world_size, until in ((copies, 4, 3), ([*FSDP, "cluster.num_workers=2"], 2, 6), (copies, 4, 8)):
@@ -259,13 +259,11 @@ def test_copies_of_a_sharded_model_take_the_steps_of_one_process(
 
 
 @pytest.mark.parametrize("strategy", [DDP, FSDP, _zero("stage=2"), _zero("stage=3")], ids="-".join)
-def test_a_step_can_be_too_small_for_the_workers_and_the_micro_batch(
+def test_a_step_can_be_too_small_for_the_workers(
     pool: Ranks, tiny_model_dir: Path, tmp_path: Path, strategy: list[str]
 ) -> None:
     options = [*COMMON, "training.global_batch_size=1", "training.max_steps=8"]
-    config = make_config(
-        tiny_model_dir, tmp_path, *options, *strategy, "cluster.num_workers=2", "training.micro_batch_size=2"
-    )
+    config = make_config(tiny_model_dir, tmp_path, *options, *strategy, "cluster.num_workers=2")
     lines = pool.run(2, train_rank, config, ROWS)[0]
     whole = make_config(tiny_model_dir, tmp_path / "whole", *options)
     expected = run_in_process(whole, ROWS)

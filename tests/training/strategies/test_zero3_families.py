@@ -13,7 +13,7 @@ from tests.training.support import Rows, make_config, make_plan
 from tests.training.test_images import PictureRows
 from tests.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 
-COMMON = ("cluster.num_workers=2", "training.global_batch_size=2", "training.max_steps=3")
+COMMON = ("cluster.num_workers=2", "training.global_batch_size=7", "training.max_steps=3")
 COMMON += ("optimizer.learning_rate=1e-3", "training.gradient_checkpointing=true", "checkpoint.interval_steps=100")
 ZERO_3 = (
     "training.strategy=deepspeed",
@@ -56,7 +56,7 @@ def test_images_on_only_one_rank(architecture: str, pool: Ranks, tmp_path: Path)
         pytest.skip("its image processor needs torchvision")
     model = build_vision_model(architecture, tmp_path / "model")
     rows = PictureRows(model, tmp_path)
-    settings = ("data.packing=false", "training.vision_tower=true")
+    settings = ("training.global_batch_size=2", "training.vision_tower=true")
     first, second = ([bool(batch.images) for batch in batches] for batches in list_rank_batches(rows, *settings))
     assert first != second
     assert_same_as_ddp(pool, model, rows, *settings)

@@ -35,14 +35,13 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
     model = load_model(config.model, torch.device("cpu")).eval()
     total = 0.0
     count = 0
-    for place in range(4):
-        for sequence in find_sequences(plan, 0, place)[1]:
-            ids = ROWS.ids[sequence]
-            mask = ROWS.masks[sequence]
-            logits = model(input_ids=torch.tensor(ids.astype(np.int64))[None]).logits[0, :-1]
-            target = torch.tensor(np.where(mask[1:], ids[1:], -100).astype(np.int64))
-            total += cross_entropy(logits, target, reduction="sum").item()
-            count += int(mask[1:].sum())
+    for sequence in find_sequences(plan, 0, ROWS):
+        ids = ROWS.ids[sequence]
+        mask = ROWS.masks[sequence]
+        logits = model(input_ids=torch.tensor(ids.astype(np.int64))[None]).logits[0, :-1]
+        target = torch.tensor(np.where(mask[1:], ids[1:], -100).astype(np.int64))
+        total += cross_entropy(logits, target, reduction="sum").item()
+        count += int(mask[1:].sum())
     (line,) = run_in_process(config, ROWS)
     assert line["train/loss_tokens"] == count
     assert line["train/loss"] == pytest.approx(total / count, rel=1e-5)
@@ -51,7 +50,9 @@ def test_the_first_step_is_the_token_mean_of_plain_cross_entropy(tiny_model_dir:
 @pytest.mark.parametrize(
     "override",
     [
-        "training.micro_batch_size=4",
+        "training.micro_batch_tokens=1",
+        "training.micro_batch_tokens=20",
+        "training.micro_batch_tokens=auto",
         "training.gradient_checkpointing=true",
         "model.attention=sdpa",
         "model.attention=eager",
@@ -64,12 +65,14 @@ def test_the_split_of_a_batch_changes_nothing(tiny_model_dir: Path, tmp_path: Pa
     assert len(_losses(other)) == make_plan(make_config(tiny_model_dir, tmp_path), ROWS).num_steps
 
 
-def test_packing_changes_the_rows_of_a_step_but_not_what_a_sequence_sees(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """With all sequences in one step, loss and gradient are the same with and without packing."""
-    common = ("training.global_batch_size=24", "training.max_steps=2", "training.num_epochs=2")
-    packed = run_in_process(make_config(tiny_model_dir, tmp_path / "a", *common), ROWS)
-    alone = run_in_process(make_config(tiny_model_dir, tmp_path / "b", *common, "data.packing=false"), ROWS)
-    np.testing.assert_allclose(_losses(packed), _losses(alone), rtol=1e-4)
+@pytest.mark.parametrize("tokens", [1, 1024])
+def test_a_run_can_resume_with_another_pass_size(tiny_model_dir: Path, tmp_path: Path, tokens: int) -> None:
+    whole = run_in_process(make_config(tiny_model_dir, tmp_path / "whole"), ROWS)
+    run_in_process(make_config(tiny_model_dir, tmp_path / "cut", "checkpoint.interval_steps=1"), ROWS, stop_after=1)
+    config = make_config(tiny_model_dir, tmp_path / "cut", f"training.micro_batch_tokens={tokens}")
+    resumed = run_in_process(config, ROWS, start_from=tmp_path / "cut/checkpoints/step-00000001", start=1)
+    assert [line["train/tokens"] for line in resumed] == [line["train/tokens"] for line in whole]
+    np.testing.assert_allclose(_losses(resumed), _losses(whole), rtol=1e-4)
 
 
 @pytest.mark.parametrize(("method", "killed_at"), [("full", 3), ("full", 5), ("lora", 3), ("qlora", 5)])

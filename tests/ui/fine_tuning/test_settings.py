@@ -39,15 +39,15 @@ def refuse(api: Api, file_id: str, **fields: Any) -> str:
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({}, (None, "auto", "auto")),
-        ({"hyperparameters": {"batch_size": 16, "n_epochs": 2}}, (False, 16, 2)),
+        ({}, (None, None)),
+        ({"hyperparameters": {"batch_size": 16, "n_epochs": 2}}, (16, 2)),
     ],
 )
 def test_a_batch_size_counts_rows_and_auto_is_left_to_the_run(
     api: Api, fields: dict[str, Any], expected: tuple[Any, ...]
 ) -> None:
     settings = check(api, make_chats(10), **fields).settings
-    keys = ("data.packing", "training.global_batch_size", "training.num_epochs")
+    keys = ("training.global_batch_size", "training.num_epochs")
     assert tuple(map(settings.get, keys)) == expected
 
 

@@ -1,4 +1,4 @@
-"""Runs on conversations whose template rewrites earlier turns, compared with eager attention on separate sequences."""
+"""A run's passes: prefix sharing (compared with eager attention), models that can't pack, and idle workers."""
 
 import json
 import logging
@@ -18,14 +18,17 @@ from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.datasets import PreparedData, prepare_data
 from raylm.training.job import WorkerJob
+from raylm.training.passes import warn_about_idle_workers, warn_about_split_turns
 from raylm.training.resolve import resolve
-from raylm.training.sharing import warn_about_split_turns
+from raylm.training.run_length import plan_order
 from raylm.training.worker.data import WorkerData
 from raylm.training.worker.main import train_worker
+from tests.given_data import build_table
 from tests.in_process import train
+from tests.objectives.test_load import build_family
 from tests.ranks import Ranks
 from tests.tiny import build_tiny_model
-from tests.training.support import CPU, make_config
+from tests.training.support import CPU, Rows, make_config, run_in_process
 
 TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n"
@@ -52,8 +55,8 @@ def configure(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) ->
                 messages.append({"role": "assistant", "content": f"{row + turn:04}"})
             print(json.dumps({"messages": messages}), file=file)
     settings = [f"data.{name}={folder}/chats.jsonl" for name in ("train", "eval")]
-    settings += [f"data.max_seq_len={MAX_SEQ_LEN}", "data.shuffle=false"]
-    settings += ["training.global_batch_size=2", "training.num_epochs=1", "optimizer.name=sgd"]
+    settings += [f"data.max_seq_len={MAX_SEQ_LEN}", f"training.micro_batch_tokens={MAX_SEQ_LEN}", "data.shuffle=false"]
+    settings += ["training.global_batch_size=4", "training.num_epochs=1", "optimizer.name=sgd"]
     return lambda *more: make_config(model, tmp_path_factory.mktemp("run"), *settings, *more)
 
 
@@ -116,7 +119,10 @@ def test_sample_completions_are_the_last_turns_of_the_first_conversations(shared
     assert [sample["expected"][:5] for sample in samples] == ["#0005", "#0001", "#0004", "#0003", "#0007"] * 2
 
 
-@pytest.mark.parametrize("settings", ["training.gradient_checkpointing=offload", "training.micro_batch_size=2"])
+@pytest.mark.parametrize(
+    "settings",
+    ["training.gradient_checkpointing=offload", "training.micro_batch_tokens=352", "training.micro_batch_tokens=1"],
+)
 def test_other_passes_give_the_same_run(settings: str, configure: Configure, unshared: Path) -> None:
     assert_same_run(train(configure(settings)).run_dir, unshared)
 
@@ -142,7 +148,7 @@ def test_a_plan_weighs_the_samples_of_large_files_by_their_size(
     for name, prefix, count in (("small", "7" * 60, 32), ("large", "", 3200)):
         texts = (prefix + rng.bytes(20).hex() for _ in range(count))
         (tmp_path / f"{name}.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    config = configure(f"data.train={tmp_path}", "training.global_batch_size=8", "training.micro_batch_size=4")
+    config = configure(f"data.train={tmp_path}", "training.global_batch_size=32", "training.micro_batch_tokens=2048")
     plan = raylm.plan(config, tokens_per_second=1000)
     assert (plan.data_source, plan.computed_tokens) == ("sample", plan.tokens)
 
@@ -179,7 +185,6 @@ def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData
 def test_two_ranks_that_share_different_amounts_match_one_worker(
     settings: str, configure: Configure, unshared: Path, pool: Ranks
 ) -> None:
-    """The settings promise one pass per rank, but some steps need more."""
     config = configure("cluster.num_workers=2", f"training.callbacks=['{__name__}:CountPasses']", *settings.split())
     data = prepare(config)
     pool.run(2, train_rank, config, WorkerData(data.table, data.order, evaluation=data.evaluation))
@@ -200,11 +205,11 @@ def test_resuming_is_exact(configure: Configure, shared: Path) -> None:
     assert read_rows(config.run.dir).tolist() == read_rows(shared).tolist()
 
 
-@pytest.mark.parametrize("packing", ["true", "false"])
+@pytest.mark.parametrize("batch_size", [4, 2])
 def test_the_plan_and_the_log_show_the_saving(
-    packing: str, configure: Configure, caplog: pytest.LogCaptureFixture
+    batch_size: int, configure: Configure, caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = configure(f"data.packing={packing}")
+    config = configure(f"training.global_batch_size={batch_size}")
     plan = raylm.plan(config, tokens_per_second=1000)
     with caplog.at_level(logging.INFO, "raylm"):
         train(config)
@@ -248,6 +253,52 @@ def test_kto_shares_only_what_its_rows_have_in_common(system: str, configure: Co
     rows = ({"prompt": system + str(n) * 90, "completion": f"{n}!", "label": n % 2 == 0} for n in range(4))
     (tmp_path / "rated.jsonl").write_text("\n".join(map(json.dumps, rows)))
     settings = ["objective.name=kto", *(f"data.{name}={tmp_path}/rated.jsonl" for name in ("train", "eval"))]
+    settings += ["training.global_batch_size=2", f"training.micro_batch_tokens={2 * MAX_SEQ_LEN}"]
     trees, plain = (train(configure(*settings, f"model.attention={name}")).run_dir for name in ("segments", "eager"))
     assert_same_run(trees, plain)
     assert (read_curve(trees, "train/computed_tokens") < read_curve(trees, "train/tokens")) == bool(system)
+
+
+class CountSequences(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.log({"my/sequences": max(len(batch.seq_lengths) for batch in run.micro_batches)})
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("bloom", 1), ("dynamic", 1), ("linear", 4)])
+def test_a_model_that_cannot_pack_gets_one_sequence_per_pass(
+    kind: str, expected: int, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    model = build_family(tmp_path / "model", kind) if kind == "bloom" else tiny_model_dir
+    settings = [] if kind == "bloom" else [f"model.rope.type={kind}", "model.rope.factor=2", "data.max_seq_len=512"]
+    settings += ["training.micro_batch_tokens=auto", f"training.callbacks=['{__name__}:CountSequences']"]
+    run_in_process(make_config(model, tmp_path / "run", *settings), Rows(4))
+    assert read_curve(tmp_path / "run", "my/sequences") == [expected] * 2
+
+
+@pytest.mark.parametrize(
+    ("num_examples", "group_size", "advice"),
+    [
+        (1000, 1, "training.global_batch_size=8"),
+        (1000, 2, "training.global_batch_size=8"),
+        (100, 1, "cluster.num_workers=4"),
+        (100, 2, "cluster.num_workers=8"),
+    ],
+)
+def test_following_the_advice_for_idle_workers_ends_the_warning(
+    num_examples: int, group_size: int, advice: str, tiny_model_dir: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    table = build_table({"input_ids": [token] * 10, "loss_mask": [True] * 10} for token in range(num_examples))
+    settings = [f"cluster.num_workers={8 * group_size}", f"training.sequence_parallel_size={group_size}"]
+    settings += ["model.attention=segments", "training.global_batch_size=4"]
+
+    def warn(*more: str) -> str:
+        caplog.clear()
+        config = make_config(tiny_model_dir, Path("run"), *settings, *more)
+        warn_about_idle_workers(config, table, plan_order(config, table))
+        return caplog.text
+
+    warning = warn()
+    assert f"the {8 * group_size} workers will be idle 50% of the time" in warning
+    assert f"set {advice} " in warning
+    assert not warn(advice)
+    assert not warn("training.global_batch_size=7"), "a little idling is fine"

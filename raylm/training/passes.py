@@ -1,0 +1,169 @@
+"""A run's forward passes: their limits, what prefix sharing saves, and how long workers wait for each other."""
+
+import logging
+import math
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from raylm.config.train import TrainConfig
+from raylm.data.batching.packing import estimate_time
+from raylm.data.batching.passes import PassOptions, count_computed_tokens, plan_passes
+from raylm.data.batching.sampler import BatchOrder
+from raylm.data.tokenization.table import TokenTable, gather_examples
+from raylm.models.load import load_model_config
+from raylm.models.rope import depends_on_batch
+from raylm.objectives.module import find_model_obstacle
+from raylm.objectives.roles import find_setting_obstacle
+from raylm.training.auto_steps import MIN_STEPS
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from raylm.training.callbacks.base import Run
+
+logger = logging.getLogger(__name__)
+
+MAX_QUIET_COST = 1.5
+"""If unshared turns multiply a run's tokens by more than this, it gets a warning."""
+_MAX_QUIET_IDLING = 0.25
+_ADVISED_IDLING = 0.08
+_SAMPLE_STEPS = 32
+_SAMPLE_EXAMPLES = 16_384
+"""An estimate plans steps until it reaches one of these two limits."""
+_ATTENTION_WIDTHS = 14
+"""Per token and layer, the matrices cost about 28 x width² operations, and causal attention 2 x width x length. So
+they're equal at a length of this many widths."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassEstimate:
+    """What the passes of some steps look like."""
+
+    computed_ratio: float
+    """The share of the tokens that's computed. 1 without sharing."""
+    max_tree_labels: int
+    """The most labels in a pass with a tree. 0 without sharing."""
+    idle_ratio: float
+    """The share of their time that workers spend waiting for each other."""
+
+
+def make_pass_options(config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool) -> PassOptions:
+    """Returns the options that a run is expected to have. A sequence-parallel group counts as one rank."""
+    packs = not depends_on_batch(hf_config, config.max_seq_len)
+    return PassOptions(
+        max_tokens=config.training.pass_tokens if packs else 1,
+        shares_prefixes=shares_prefixes,
+        world_size=config.cluster.max_workers // config.training.sequence_parallel_size,
+        attention_tokens=_ATTENTION_WIDTHS * getattr(hf_config.get_text_config(), "hidden_size", math.inf),
+    )
+
+
+def get_pass_options(run: "Run") -> PassOptions:
+    """Returns a running worker's options, which follow from the checks of its model."""
+    module = run.strategy.module
+    options = make_pass_options(run.config, module.model.config, shares_prefixes=module.shares_prefixes)
+    num_groups = run.strategy.world_size // run.config.training.sequence_parallel_size
+    return replace(options, max_tokens=options.max_tokens if module.packs_sequences else 1, world_size=num_groups)
+
+
+def find_obstacle(config: TrainConfig, model: "PreTrainedModel") -> str:
+    """Returns what keeps a run from sharing prefixes, or an empty string. The model needs no weights."""
+    return find_setting_obstacle(config) or find_model_obstacle(model, config.max_seq_len)
+
+
+def estimate_passes(table: TokenTable, order: BatchOrder, options: PassOptions) -> PassEstimate:
+    """Plans a few steps, spread over an epoch of `table`, just as the workers would."""
+    examples = order.list_examples(table, epoch=0)
+    batch_size = order.global_batch_size
+    if len(examples) < batch_size and max(order.steps_per_epoch, default=0) > 1:
+        # The table is only a sample. Its copies would share everything.
+        examples = examples.repeat(math.ceil(batch_size / max(1, len(examples))))[:batch_size]
+        options = replace(options, shares_prefixes=False)
+    num_steps = min(math.ceil(len(examples) / batch_size), order.num_steps)
+    if num_steps < max(order.steps_per_epoch, default=0):  # the table's end isn't the end of an epoch
+        num_steps = min(num_steps, len(examples) // batch_size)
+    num_samples = min(num_steps, _SAMPLE_STEPS, math.ceil(_SAMPLE_EXAMPLES / batch_size))
+    num_tokens = 0
+    num_computed = 0
+    tree_labels = [0]
+    busy = 0.0
+    elapsed = 0.0
+    for first in np.linspace(0, num_steps, num_samples, endpoint=False, dtype=int) * batch_size:
+        rows = table.list_sequences(examples[first : first + batch_size])
+        step = gather_examples(table, rows)
+        passes = plan_passes(step, options)
+        num_tokens += int(table.lengths[rows].sum())
+        num_computed += sum(count_computed_tokens(step, planned) for planned in passes)
+        tree_labels += [int(table.views.num_labels[rows[each.members]].sum()) for each in passes if each.is_tree]
+        costs = [planned.cost for planned in passes]
+        busy += sum(costs) / options.world_size
+        elapsed += estimate_time(costs, options.world_size)
+    if not num_tokens:
+        return PassEstimate(1.0, 0, 0.0)
+    return PassEstimate(num_computed / num_tokens, max(tree_labels), max(0.0, 1 - busy / elapsed))
+
+
+def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: BatchOrder) -> None:
+    """Warns if the steps are too small to keep the workers busy. table: the first window, or a sample."""
+    group_size = config.training.sequence_parallel_size
+    if config.objective.is_online or config.cluster.max_workers == group_size:
+        return
+    hf_config = load_model_config(config.model)
+    options = make_pass_options(config, hf_config, shares_prefixes=not find_setting_obstacle(config))
+    idle_ratio = estimate_passes(table, order, options).idle_ratio
+    if idle_ratio <= _MAX_QUIET_IDLING:
+        return
+    if batch_size := advise_batch_size(table, order, options):
+        remedy = f"To keep them busy, set training.global_batch_size={batch_size} in a new run."
+    else:
+        while estimate_passes(table, order, options).idle_ratio > _MAX_QUIET_IDLING:
+            options = replace(options, world_size=options.world_size // 2)
+        num_workers = options.world_size * group_size
+        remedy = (
+            f"Larger batches would leave too few steps, so set cluster.num_workers={num_workers} if the model fits."
+        )
+    message = "With a batch size of %d, the %d workers will be idle %.0f%% of the time. %s"
+    logger.warning(message, order.global_batch_size, config.cluster.max_workers, 100 * idle_ratio, remedy)
+
+
+def advise_batch_size(table: TokenTable, order: BatchOrder, options: PassOptions) -> int | None:
+    """Returns a batch size that keeps the workers busy, or None if the run's epochs would have too few steps."""
+    num_epochs = order.num_epochs or len(order.steps_per_epoch)
+    largest = order.global_batch_size * order.steps_per_epoch[0] * num_epochs / MIN_STEPS
+    per_rank = order.global_batch_size // options.world_size + 1
+    acceptable = None
+    while (batch_size := per_rank * options.world_size) <= largest:
+        idle_ratio = estimate_passes(table, replace(order, global_batch_size=batch_size), options).idle_ratio
+        if idle_ratio <= _ADVISED_IDLING:
+            return batch_size
+        if idle_ratio <= _MAX_QUIET_IDLING:
+            acceptable = batch_size
+        per_rank = math.ceil(1.2 * per_rank)
+    return acceptable
+
+
+def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str) -> None:
+    """Warns if conversations are split into many sequences whose common history can't be shared.
+
+    obstacle: why the run can't share, or an empty string if it can.
+    """
+    if not obstacle and table.views.has_images.any():
+        obstacle = "images in a step"
+    cost = table.sum_weighted(table.lengths) / max(1, table.sum_weighted(table.unit_lengths))
+    if not obstacle or cost <= MAX_QUIET_COST:
+        return
+    remedy = (
+        "Use a template that keeps earlier turns, such as data.template=qwen2_5 for Qwen models, or train only the "
+        "last turn with data.loss_on=last_assistant."
+    )
+    if obstacle == find_setting_obstacle(config):
+        remedy = "Remove that setting to compute each history once."
+    logger.warning(
+        "Training computes up to %.1f times the conversations' tokens. The chat template rewrites earlier turns, so "
+        "each turn repeats its history, and prefixes can't be shared with %s. %s",
+        cost,
+        obstacle,
+        remedy,
+    )

@@ -1,0 +1,46 @@
+"""How the passes affect a plan's memory and time."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+
+import raylm
+from raylm.training.planning.plan import Plan
+from tests.data.support import write_rows
+from tests.tiny import build_tiny_model
+from tests.training.support import make_config
+
+MakePlan = Callable[..., Plan]
+
+
+@pytest.fixture
+def make_plan(tmp_path: Path) -> MakePlan:
+    """Plans a run on eight examples of 200 tokens."""
+    model = build_tiny_model(tmp_path / "model", max_position_embeddings=8192, num_hidden_layers=1)
+    file = write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5 + number] * 200} for number in range(8)])
+    common = (f"data.train={file}", "data.max_seq_len=auto", "training.micro_batch_tokens=auto", "cluster.use_gpu=true")
+    return lambda *settings: raylm.plan(make_config(model, tmp_path / "run", *common, *settings), memory_gib=80)
+
+
+def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
+    plan = make_plan()
+    assert plan.pass_tokens == 1024
+    assert plan.chosen == make_plan("data.max_seq_len=256").chosen
+
+
+def test_memory_is_planned_for_an_example_above_the_pass_size(make_plan: MakePlan) -> None:
+    plan = make_plan("training.micro_batch_tokens=16")
+    assert "passes          up to 200 tokens" in str(plan)
+    assert plan.chosen == make_plan("training.micro_batch_tokens=200").chosen
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="a real GPU's peak is measured")
+def test_the_time_includes_idling(make_plan: MakePlan, caplog: pytest.LogCaptureFixture) -> None:
+    busy = make_plan("cluster.num_workers=2", "training.global_batch_size=2")
+    assert "will be idle" not in caplog.text
+    idle = make_plan("cluster.num_workers=2", "training.global_batch_size=1")
+    assert "will be idle 50%" in caplog.text
+    assert "workers are idle 50% of the time" in str(idle)
+    assert idle.duration.max_s == pytest.approx(2 * busy.duration.max_s)
