@@ -20,6 +20,7 @@ from raylm.models.download import ONLY_PICKLE
 from raylm.models.folder import read_config_json
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import build_rope_overrides
+from raylm.models.versions import explain_unknown_type
 from raylm.utils.filesystem import get_scheme
 from raylm.utils.sockets import shorten_for_socket
 from raylm.utils.urls import HUB_TIMEOUT_S
@@ -209,7 +210,8 @@ def load_engine(
             return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))
         return LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
-        raise ModelError(folder, f"vLLM cannot load it: {_extract_reason(error)}") from None
+        unknown = explain_unknown_type(folder, read_config_json(folder), error)
+        raise unknown or ModelError(folder, f"vLLM cannot load it: {_extract_reason(error)}") from None
 
 
 def make_sampling_params(

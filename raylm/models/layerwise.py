@@ -63,5 +63,6 @@ def upcast_weights(model: nn.Module) -> Iterator[None]:
 
 def _iterate_used_weights(module: nn.Module) -> Iterator[nn.Parameter]:
     """Yields the weights that a module uses itself. PEFT's trainable tokens use the weights of their base layer without
-    calling it."""
-    return module.parameters(recurse=hasattr(module, "get_merged_weights"))
+    calling it, and indexers (attention/sparse.py) read a layer's data type before they call it."""
+    is_indexer = type(module).__name__.endswith("Indexer")
+    return module.parameters(recurse=is_indexer or hasattr(module, "get_merged_weights"))

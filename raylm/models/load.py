@@ -34,7 +34,7 @@ from raylm.models.generation_config import check_generation_config, repair_gener
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.rope import get_max_positions, scale_rope
 from raylm.models.sizes import list_head_dims
-from raylm.models.versions import make_unknown_type_error
+from raylm.models.versions import explain_unknown_type
 from raylm.models.vision import accepts_images
 from raylm.models.weight_files import (
     find_main_dtype,
@@ -71,9 +71,8 @@ def load_model_config(config: ModelConfig) -> "PreTrainedConfig":
     except OSError as error:
         raise _make_load_error(config.path, error) from None
     except (KeyError, ValueError) as error:
-        if model_type := _find_unknown_type(read_config_json(folder, config.revision)):
-            raise make_unknown_type_error(config.path, model_type) from None
-        raise _make_load_error(config.path, error) from None
+        unknown = explain_unknown_type(config.path, read_config_json(folder, config.revision), error)
+        raise unknown or _make_load_error(config.path, error) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
     record_origin(hf_config, config.path, config.revision)
@@ -379,16 +378,6 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
         raise ModelError(config.path, problem, "Use the original model, or a copy with Transformers' weight names.")
     model.generation_config = repair_generation_config(model.generation_config)
     return model
-
-
-def _find_unknown_type(stored: Mapping[str, Any]) -> str | None:
-    """Returns a model type in the content of config.json for which neither Transformers nor the model has code."""
-    from transformers import CONFIG_MAPPING
-
-    if "AutoConfig" in stored.get("auto_map", ()):
-        return None
-    model_types = [part.get("model_type") for part in (stored, stored.get("text_config") or {})]
-    return next((name for name in model_types if name and name not in CONFIG_MAPPING), None)
 
 
 def _make_load_error(path: str, error: Exception) -> ModelError:

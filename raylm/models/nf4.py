@@ -106,11 +106,12 @@ def report_unquantized_weights(model: "PreTrainedModel") -> None:
 
 def find_quantizable_linears(blocks: nn.Module) -> dict[str, nn.Linear]:
     """Returns the linear modules of decoder blocks that QLoRA quantizes if they are frozen, by name."""
-    routers = _ROUTER_NAMES if list_expert_matrices(blocks) else frozenset()
+    # Indexers (attention/sparse.py) cast their inputs to their weights' data type, which would become uint8.
+    excluded = {"indexer", *(_ROUTER_NAMES if list_expert_matrices(blocks) else ())}
     return {
         name: module
         for name, module in blocks.named_modules()
-        if type(module) is nn.Linear and routers.isdisjoint(name.split(".")) and _get_quant_type(module)
+        if type(module) is nn.Linear and excluded.isdisjoint(name.split(".")) and _get_quant_type(module)
     }
 
 

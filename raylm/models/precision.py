@@ -25,13 +25,13 @@ def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precisio
     if precision == "fp32":
         return set()
     unwrapped = unwrap_model(model)
-    embedding = unwrapped.get_input_embeddings()
+    tables = _list_token_tables(unwrapped)
     needs_fp32: set[nn.Parameter] = set()
     if not unwrapped.get_output_embeddings():
         needs_fp32.update(unwrapped.score.parameters())
     for module in unwrapped.modules():
         # FSDP replaces the class of a module, but not its forward pass.
-        is_plain_input = module is embedding and type(module).forward is nn.Embedding.forward
+        is_plain_input = module in tables and type(module).forward is nn.Embedding.forward
         if isinstance(module, nn.Embedding) and not (is_plain_input or _is_scaled(module)):
             needs_fp32.add(module.weight)
         base_layer = getattr(module, "base_layer", None)
@@ -45,11 +45,18 @@ def look_up_in_fp32(model: "PreTrainedModel") -> None:
 
     Scaled embeddings, such as Gemma's and its table with rows for each layer, convert the rows before they scale them.
     """
-    model.get_input_embeddings().register_forward_hook(lambda *call: call[-1].float())
+    for table in _list_token_tables(model):
+        table.register_forward_hook(lambda *call: call[-1].float())
     for module in model.modules():
         if _is_scaled(module) and not isinstance(module, _Fp32Embedding):
             module_class = type(module)
             module.__class__ = type(module_class.__name__, (module_class, _Fp32Embedding), {})
+
+
+def _list_token_tables(model: "PreTrainedModel") -> list[nn.Module]:
+    """Returns the input embedding, and Qwen 4's n-gram tables, which have tens of billions of weights."""
+    ngram_tables = [module for name, module in model.named_modules() if name.endswith(".ngram_embedding")]
+    return [model.get_input_embeddings(), *ngram_tables]
 
 
 class _Fp32Embedding(nn.Embedding):

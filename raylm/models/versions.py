@@ -7,7 +7,7 @@ newest. `import raylm` loads this module, so it imports nothing heavy.
 import importlib.metadata
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import ModelError
@@ -51,15 +51,27 @@ def split_router_output(output: "tuple[Tensor, ...]") -> "tuple[Tensor, Tensor]"
     return (first, last) if first.is_floating_point() else (last, first)
 
 
-def make_unknown_type_error(path: str, model_type: str) -> ModelError:
-    """Returns the error for a model whose architecture the installed Transformers doesn't have."""
+def explain_unknown_type(path: str, stored: Mapping[str, Any], error: Exception) -> ModelError | None:
+    """Returns an error if loading failed because neither Transformers nor the model has the code for its type.
+
+    Args:
+        path: The model's name, for the message.
+        stored: The content of its config.json.
+        error: Why it failed. A check in advance would refuse the types that vLLM adds to Transformers.
+    """
+    from transformers import CONFIG_MAPPING
+
+    model_types = [part.get("model_type") for part in (stored, stored.get("text_config") or {})]
+    unknown = [name for name in model_types if name and name not in CONFIG_MAPPING and name in str(error)]
+    if not unknown or "AutoConfig" in stored.get("auto_map", ()):
+        return None
     installed = importlib.metadata.version("transformers")
-    problem = f"has the model type {model_type}, which the installed Transformers {installed} doesn't know."
+    problem = f"has the model type {unknown[0]}, which the installed Transformers {installed} doesn't know."
     if installed.startswith(f"{NEWEST_TRANSFORMERS}."):
         remedy = "That's already the newest version raylm supports (`make setup-newest`), so use another model."
     else:
         remedy = (
             f"For Transformers {NEWEST_TRANSFORMERS}, run `make setup-newest` in raylm's source folder, then "
-            "`source .venv-newest/bin/activate` (docs/installation.md#newer-models)."
+            "`source .venv-newest/bin/activate`. Serving with it needs a GPU (docs/installation.md#newer-models)."
         )
     return ModelError(path, problem, remedy)

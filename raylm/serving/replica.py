@@ -36,6 +36,8 @@ from raylm.engines.request_parsing import list_tokenizer_arguments
 from raylm.engines.tool_parsers import find_tokenizer_folder, supports_auto_tool_choice
 from raylm.engines.vllm_engine import check_vllm, import_vllm, is_cpu_platform, shorten_socket_paths
 from raylm.errors import ServingError
+from raylm.models.folder import read_config_json
+from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.engine_check import EngineCheck
 from raylm.serving.lora.routes import check_base_models, serve_adapters
@@ -111,8 +113,10 @@ class Replica:
             self._engine_check = EngineCheck(self._engine, args)
             await self._engine_check.check_model(find_probe(folder, args.engine.get("revision")))
         except Exception as error:
+            unknown = explain_unknown_type(args.model, read_config_json(folder, args.engine.get("revision")), error)
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
-            raise ServingError(args.model, f"the engine did not start: {_find_start_error(error)}") from error
+            reason = unknown or _find_start_error(error)
+            raise ServingError(args.model, f"the engine did not start: {reason}") from error
         if plan:
             announce_context_length(plan, args, self._engine.model_config.max_model_len)
 

@@ -7,7 +7,7 @@ import pytest
 
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.metrics import read_metrics
-from tests.cluster.conftest import Hosts
+from tests.cluster.conftest import ADDRESS, Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, share_inputs, train_command
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until

@@ -8,8 +8,10 @@ from raylm.engines.vllm_engine import make_engine_environment
 from tests.vllm_programs import VllmPrograms
 
 PROGRAM = """
+import shutil
 import sys
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
@@ -29,6 +31,10 @@ config = {"model": sys.argv[1], "output": sys.argv[2], "prompts": ["hello"], "ma
 with pytest.raises(ModelError, match="vLLM cannot load it: .*max_model_len") as caught:
     raylm.generate({**config, "max_model_len": 100_000, "engine": {"hf_overrides": {}}})
 assert len(str(caught.value).splitlines()) == 1
+newer = Path(shutil.copytree(sys.argv[1], sys.argv[2] + ".model"), "config.json")
+newer.write_text(newer.read_text().replace('"llama"', '"qwen9"'))
+with pytest.raises(ModelError, match="type qwen9, .*make setup-newest"):
+    raylm.generate({**config, "model": str(newer.parent)})
 with pytest.raises(ConfigError, match="Did you mean max_num_seqs"):
     raylm.generate({**config, "engine": {"max_num_sequences": 8}})
 """

@@ -10,6 +10,7 @@ import torch
 import transformers
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, AutoModelForImageTextToText
 
+import raylm
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model, load_model_config
@@ -80,6 +81,20 @@ def test_lora_needs_no_setting_and_the_export_matches_the_trainer(
     assert loss < 0.99 * untrained_loss
     torch.testing.assert_close(_compute_plain_loss(_load_plain(tmp_path / "run/export")), loss, rtol=1e-4, atol=0)
     assert compare_with_base(newer_model, tmp_path / "run/export", trained=".").keys() <= {"dtype"}
+
+
+def test_qlora_is_planned_trained_and_merged(
+    newer_model: Path, tmp_path: Path, write_dataset: WriteDataset, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = ["training.method=qlora", f"data.train={write_dataset(PAIRS)}", "export.enabled=true"]
+    config = make_config(newer_model, tmp_path / "run", *settings)
+    assert raylm.plan(config).chosen.activations > 0
+    dtypes = {name: weight.dtype for name, weight in load_module(config, CPU, "bf16").named_parameters()}
+    assert all(dtype.is_floating_point for name, dtype in dtypes.items() if ".indexer." in name)
+    assert all(dtype == torch.bfloat16 for name, dtype in dtypes.items() if ".ngram_embedding." in name)
+    run_in_process(config, ROWS)
+    raylm.merge_adapter(tmp_path / "run/adapter", tmp_path / "merged")
+    assert "cannot be compared" not in caplog.text
 
 
 @pytest.mark.parametrize(

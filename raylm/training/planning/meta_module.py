@@ -4,6 +4,7 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.models.attention.packed import resolve_attention
+from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.experts.quantized import replace_with_nf4_experts
 from raylm.models.load import build_meta_model, read_stored_dtype
 from raylm.models.nf4 import quantize_weights
@@ -19,7 +20,8 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
     model.to(read_stored_dtype(config.model, download=False))
-    model.set_attn_implementation(resolve_attention("segments", torch.device("cpu")))
+    attention = "sdpa" if has_sparse_attention(model.config) else "segments"
+    model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
     model.config.use_cache = False
     # After a trace of a compiled block, PyTorch would never compile its code again in this process.
     training = config.training.model_copy(update={"compile": False})
