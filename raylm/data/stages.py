@@ -92,7 +92,7 @@ def place_work(*, is_background: bool) -> dict[str, Any]:
     """
     import ray.data
 
-    # Without a selector of its own, Ray Data could fuse the stage with the read stage, and keep both on one node.
+    # Without a selector of its own, Ray Data could fuse the stage with `place_reads`, and keep both on one node.
     options: dict[str, Any] = {"num_cpus": 0 if is_background else 1, "label_selector": {}}
     if is_background:
         options["compute"] = ray.data.TaskPoolStrategy(size=_share_cpus(_CPUS_PER_BACKGROUND_TASK))

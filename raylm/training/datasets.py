@@ -281,14 +281,6 @@ def _compute_counts_key(data: PreparedData) -> str:
     return compute_key(fingerprint_data(data.dataset, data.table), settings)
 
 
-def compute_order_key(config: TrainConfig) -> str:
-    """Returns a key that's equal for runs that put the same rows into the same steps."""
-    training = config.training
-    return compute_key(
-        config.data.shuffle, config.run.seed, training.global_batch_size, training.num_epochs, training.max_steps
-    )
-
-
 def _get_prompt_options(resolved: ResolvedRun) -> PromptOptions:
     from raylm.rollouts.rewards import find_prompt_use
 

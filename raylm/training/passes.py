@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_QUIET_COST = 1.5
-"""If unshared turns multiply a run's tokens by more than this, it gets a warning."""
+"""If unshared prefixes multiply a run's tokens by more than this, it gets a warning."""
 _MAX_QUIET_IDLING = 0.25
 _ADVISED_IDLING = 0.08
 _SAMPLE_STEPS = 32
@@ -142,6 +142,21 @@ def advise_batch_size(table: TokenTable, order: BatchOrder, options: PassOptions
             acceptable = batch_size
         per_rank = math.ceil(1.2 * per_rank)
     return acceptable
+
+
+def warn_about_small_passes(table: TokenTable, order: BatchOrder, options: PassOptions) -> None:
+    """Warns if shared prefixes are so long that few examples fit into a pass with them."""
+    if not options.shares_prefixes or table.lengths.max(initial=0) <= options.max_tokens / 2:
+        return
+    larger = replace(options, max_tokens=2 * max(options.max_tokens, int(table.lengths.max())))
+    cost = estimate_passes(table, order, options).computed_ratio / estimate_passes(table, order, larger).computed_ratio
+    if cost > MAX_QUIET_COST:
+        logger.warning(
+            "Long shared prefixes fill the forward passes, so training computes %.1f times as many tokens as it would "
+            "with training.micro_batch_tokens=%d. Set that if you have the memory.",
+            cost,
+            larger.max_tokens,
+        )
 
 
 def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str) -> None:

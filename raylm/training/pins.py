@@ -17,7 +17,7 @@ from raylm.utils.hub_files import get_commit
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
     """Fills in what the user left open with the values of the attempt that's being resumed."""
     stored = earlier.settings
-    data = config.data
+    data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
     optimizer = config.optimizer
     if "date" not in data.model_fields_set:
         data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})

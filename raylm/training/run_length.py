@@ -17,6 +17,7 @@ logger = logging.getLogger(__name__)
 _FEW_STEPS_PER_EPOCH = 10
 _FEW_STEPS = 50
 """A run gets a warning if it's below both limits."""
+_FEW_TOKENS = 32
 _SAFETY_FACTOR = 2
 """With `max_steps` and `num_epochs`, the steps are not counted if the epochs seem to have this many times more."""
 
@@ -69,7 +70,7 @@ def describe_steps(order: BatchOrder) -> str:
 
 
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
-    """Warns if the run is very short, or shorter than its warmup."""
+    """Warns if the run is very short or shorter than its warmup, or if its pass size looks like a batch size."""
     training = config.training
     warmup = config.schedule.warmup_steps
     steps = format_count(num_steps, "step")
@@ -83,6 +84,8 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
         )
     elif num_steps < min(_FEW_STEPS, _FEW_STEPS_PER_EPOCH * training.max_epochs) and training.max_steps is None:
         logger.warning("The run has only %s, so the model won't learn much. %s", steps, _suggest_more_steps(config))
+    if 1 < training.pass_tokens <= _FEW_TOKENS:
+        logger.warning("training.micro_batch_tokens counts tokens, not examples. Remove it, or set it to 1024 or more.")
     if warmup > num_steps:
         logger.warning(
             "schedule.warmup_steps=%d is longer than the run (%s), so the learning rate reaches only %.0f%% of its "

@@ -29,10 +29,7 @@ from raylm.training.piece_list import describe_changed_piece, write_piece_list
 from raylm.training.resolve import ResolvedRun
 from raylm.training.result import has_all_results, read_end_event
 from raylm.training.resume import ResumePoint, describe_resume, find_resume_point
-from raylm.training.run_length import (
-    describe_steps,
-    warn_about_run_length,
-)
+from raylm.training.run_length import describe_steps, warn_about_run_length
 from raylm.training.score_name import name_score
 from raylm.utils.urls import hide_secrets
 

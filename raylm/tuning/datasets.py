@@ -9,7 +9,7 @@ from raylm.data.cache import compute_key
 from raylm.errors import ConfigError
 from raylm.runs.metrics import EVENTS_FILE
 from raylm.training.auto_steps import replace_auto
-from raylm.training.datasets import PreparedData, compute_order_key, prepare_data
+from raylm.training.datasets import PreparedData, prepare_data
 from raylm.training.resolve import ResolvedRun
 from raylm.training.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
@@ -17,6 +17,7 @@ from raylm.tuning.trial_configs import Samples
 
 _MAX_DATASETS = 16
 """Datasets that stay in memory. Trials read any others from the cache."""
+_LENGTH_SETTINGS = {"global_batch_size", "num_epochs", "max_steps"}
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
 
@@ -29,14 +30,15 @@ class SweepData:
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
         self._batch_size: int | None = None
-        """What `auto` means in all trials, so that a search over the data doesn't also change the batch size."""
+        """`auto` for the smallest dataset. All trials use it, or a search over the data would change two things."""
         self.scored_rows = ""
         for settings, resolved in samples:
             key = compute_data_key(resolved.config)
             (scratch / key).mkdir(exist_ok=True)
             data = self._datasets.get(key) or prepare_data(resolved, scratch / key, scratch)
-            if resolved.config.training.global_batch_size == "auto" and not self._batch_size:
-                self._batch_size = data.resolve_auto(resolved.config).training.batch_size
+            if resolved.config.training.global_batch_size == "auto":
+                batch_size = data.resolve_auto(resolved.config).training.batch_size
+                self._batch_size = min(batch_size, self._batch_size or batch_size)
             self._check_rows(settings, replace_auto(resolved.config, global_batch_size=self._batch_size), data)
             if len(self._datasets) < _MAX_DATASETS:
                 self._datasets[key] = data
@@ -56,7 +58,8 @@ class SweepData:
         metric = config.checkpoint.metric
         digest = digest_scored_rows(config, data)
         if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
-            digest = compute_key(data.table.compute_digest(), compute_order_key(data.resolve_auto(config)))
+            length = data.resolve_auto(config).training.model_dump(include=_LENGTH_SETTINGS)
+            digest = compute_key(data.table.compute_digest(), config.data.shuffle, config.run.seed, length)
         self.scored_rows = self.scored_rows or digest
         if digest != self.scored_rows:
             raise ConfigError(
@@ -70,7 +73,7 @@ class SweepData:
 
 def compute_data_key(config: TrainConfig) -> str:
     """Returns a key that's equal for trials with the same tokenized rows."""
-    settings = config.model_dump(mode="json", include={"data"}, exclude={"data": {"shuffle", "cache"}})
+    settings = config.model_dump(mode="json", include={"data"}, exclude={"data": {"cache"}})
     if config.rollout:  # these decide which prompts can be used
         settings |= config.rollout.model_dump(mode="json", include={"max_tokens", "rewards", "environment", "agent"})
     model = config.model

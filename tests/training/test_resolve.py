@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 
 from raylm.training.datasets import prepare_data
+from raylm.training.pins import pin_defaults
 from raylm.training.resolve import resolve, resolve_lengths
 from tests.data.support import chat, write_rows
 from tests.tiny import build_tiny_model
-from tests.training.support import make_config
+from tests.training.support import make_attempt, make_config
 
 AUTO = "data.max_seq_len=auto"
 
@@ -48,3 +49,9 @@ def test_text_has_short_chunks_by_default_while_conversations_stay_whole(
     conversation, *chunks, _ = prepare_data(resolve(config), tmp_path, tmp_path / "scratch").table.lengths.tolist()
     assert conversation > 1500
     assert chunks == full_chunks
+
+
+def test_a_resumed_run_may_spell_out_the_default_length(long_model: Path) -> None:
+    first = resolve_lengths(make_config(long_model, Path("run"), AUTO))
+    resumed = pin_defaults(make_config(long_model, Path("run"), "data.max_seq_len=4096"), make_attempt(first))
+    assert resumed.data.chunk_len == 1024

@@ -73,7 +73,7 @@ def test_a_trial_gets_the_held_out_rows_and_fails_if_its_own_differ(sweep: dict[
 @pytest.mark.parametrize(
     ("key", "values", "batch_sizes"),
     [
-        ("data.train_ratio", [1, 0.25], [4, 4]),  # a quarter of the rows would get 1 on its own
+        ("data.train_ratio", [1, 0.25], [1, 1]),  # all rows would get 4 on their own
         ("training.global_batch_size", ["auto", 2, 8], [4, 2, 8]),
     ],
 )
@@ -91,3 +91,13 @@ def test_trials_share_one_auto_batch_size_unless_it_is_searched(
     data = SweepData(samples, tmp_path)
     orders = {settings[key]: data.load(settings, run, tmp_path / "trial", tmp_path).order for settings, run in samples}
     assert [orders[value].global_batch_size for value in values] == batch_sizes
+
+
+def test_a_shuffled_trial_does_not_reuse_the_windows_of_an_unshuffled_one(
+    sweep: dict[str, Any], tmp_path: Path
+) -> None:
+    samples = load_sweep(sweep | {"space": {"data.shuffle": {"choice": [False, True]}}}).check()
+    data = SweepData(samples, tmp_path)
+    for settings, run in samples:
+        dataset = data.load(settings, run, tmp_path / "trial", tmp_path).dataset
+        assert dataset.settings.config.shuffle == settings["data.shuffle"]

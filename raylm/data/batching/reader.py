@@ -160,7 +160,7 @@ class StepReader:
         order = self.order
         if order.num_epochs and start.epoch >= order.num_epochs:
             num_steps = start.position // order.global_batch_size
-            problem = f"has {num_steps} steps in training.num_epochs={start.epoch}, not {order.num_steps}."
+            problem = f"has {num_steps} steps in training.num_epochs={order.num_epochs:g}, not {order.num_steps}."
             raise DataError("data.train", problem, "Remove training.num_epochs or training.max_steps.")
         if start.window == 0:
             return self._table

@@ -148,10 +148,13 @@ class PieceSource:
 
     def is_local(self, pieces: Sequence[DataPiece]) -> bool:
         """Returns whether the pieces must be read on this node, because another one doesn't see their files."""
+        import ray
+
         if any(piece.is_copy for piece in pieces):
             return True
         paths = [path for path in {self.files[piece.file].path for piece in pieces} if not get_scheme(path)]
-        if not all(map(os.path.isabs, paths)):  # tasks may have another working directory
+        # Tasks may have another working directory, and a cluster that has scaled to zero has no nodes to ask.
+        if not all(map(os.path.isabs, paths)) or (paths and "CPU" not in ray.cluster_resources()):
             return True
 
         def list_sizes() -> list[int | None]:

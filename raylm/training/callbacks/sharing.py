@@ -2,10 +2,11 @@
 
 import logging
 
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 from raylm.models.structure import unwrap_model
 from raylm.training.callbacks.base import Callback, Run, StepResult
-from raylm.training.passes import find_obstacle, warn_about_split_turns
+from raylm.training.passes import find_obstacle, get_pass_options, warn_about_small_passes, warn_about_split_turns
 
 logger = logging.getLogger(__name__)
 
@@ -13,13 +14,14 @@ logger = logging.getLogger(__name__)
 class SharingLog(Callback):
     """Logs the share of tokens saved in the first step that saves any, and in all steps at the end. For rank 0."""
 
-    def __init__(self, first_window: TokenTable) -> None:
+    def __init__(self, first_window: TokenTable, order: BatchOrder) -> None:
         self._first_window = first_window
+        self._order = order
         self._num_tokens = 0
         self._num_saved = 0
 
     def start(self, run: Run) -> None:
-        """Warns if split turns are expensive because the run can't share."""
+        """Warns if the run repeats many tokens that it could share."""
         self._first_step = run.step + 1
         if run.config.objective.is_online:
             return
@@ -29,6 +31,7 @@ class SharingLog(Callback):
             obstacle = find_obstacle(run.config, unwrap_model(module.model))
             obstacle = obstacle or ("this model and its teacher" if run.config.objective.teacher else "this model")
         warn_about_split_turns(run.config, self._first_window, obstacle)
+        warn_about_small_passes(self._first_window, self._order, get_pass_options(run))
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Counts the step's tokens."""

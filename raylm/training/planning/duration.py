@@ -73,7 +73,7 @@ def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarr
     gradient checkpointing repeats.
 
     config: with `auto` resolved.
-    lengths: the number of tokens in each sequence, before packing.
+    lengths: the number of tokens in each sequence.
     computed_ratio: the fraction of tokens that remains after sharing prefixes.
     """
     attention = count_attention_flops(unwrap_model(module.model).config, lengths, computed_ratio=computed_ratio)

@@ -24,6 +24,7 @@ from raylm.training.passes import (
     find_obstacle,
     make_pass_options,
     warn_about_idle_workers,
+    warn_about_small_passes,
     warn_about_split_turns,
 )
 from raylm.training.planning.checkpointing import Setting, advise_checkpointing
@@ -88,6 +89,7 @@ def plan_training(
     order = plan_order(config, data.table, scale=data.scale)
     options = make_pass_options(config, module.model.config, shares_prefixes=not obstacle)
     passes = estimate_passes(data.tokenized, order, options)
+    warn_about_small_passes(data.tokenized, order, options)
     steps = order.num_steps
     if data.source != "beginning":  # else the number of steps is unknown
         warn_about_run_length(config, steps)
@@ -170,11 +172,11 @@ def plan_training(
 
 
 def _estimate_longest(config: TrainConfig, data: DatasetEstimate) -> int:
-    """Returns the tokens in the longest example. Rows that weren't read are assumed to be up to twice as long."""
+    """Returns the tokens in the longest example. Rows that weren't read are assumed to be up to 4 times as long."""
     longest = int(data.table.lengths.max(initial=1))
     if data.exact or longest == config.data.chunk_len:
         return longest
-    return min(2 * longest, config.sequences_per_example * config.max_seq_len)
+    return min(4 * longest, config.sequences_per_example * config.max_seq_len)
 
 
 def _check_options(tokens_per_second: float | None, memory_gib: float | None) -> None:

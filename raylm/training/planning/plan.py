@@ -104,6 +104,7 @@ def format_plan(plan: Plan) -> list[str]:
         "sample": ("about ", "estimated from the first rows of each file"),
         "beginning": ("at least ", "only the first rows of each file; the size of the rest is unknown"),
     }[plan.data_source]
+    guess = " (a guess; only data.max_seq_len limits unread rows)" if qualifier else ""
     epochs = ", ".join(map(str, dict.fromkeys(plan.steps_per_epoch)))
     rejected = ", ".join(f"{reason} {count:,}" for reason, count in plan.rejected.items())
     lines = [
@@ -125,7 +126,7 @@ def format_plan(plan: Plan) -> list[str]:
     lines += [
         f"steps           {qualifier}{plan.steps:,} ({qualifier}{epochs} per epoch), each with {step_size}",
         f"tokens          {plan.tokens_per_step:,} per step, {plan.tokens:,} in total",
-        f"passes          up to {plan.pass_tokens:,} tokens{idling}",
+        f"passes          up to {plan.pass_tokens:,} tokens{guess}{idling}",
         f"prefix sharing  {_describe_sharing(plan)}",
         f"FLOPs           {plan.flops_per_token:.3g} per token, {plan.flops:.3g} in total",
         *_format_time(plan.duration),

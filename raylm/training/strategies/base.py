@@ -39,7 +39,7 @@ class Strategy:
     averages_gradients = False
     """True if a backward pass averages gradients over ranks instead of summing them."""
     sequence_group: dist.ProcessGroup | None = None
-    """Process group of the ranks that split each packed sequence (sequence_parallel.py), or None."""
+    """Process group of the ranks that split each micro-batch (sequence_parallel.py), or None."""
     parking: Parking | None = None
     """Has the exact values of LISA's frozen blocks, which are rounded in `module`. None if no blocks are parked."""
 

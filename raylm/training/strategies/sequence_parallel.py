@@ -1,4 +1,4 @@
-"""Sequence parallelism: splits each packed sequence across ranks, so each stores only part of the activations.
+"""Sequence parallelism: splits each micro-batch across ranks, so each stores only part of the activations.
 
 A group of ranks works through its members' micro-batches in turn, with each rank handling a slice of the tokens. Data
 is assigned to ranks as usual, and only attention needs the other ranks' tokens (models/attention/ulysses.py).
@@ -35,7 +35,7 @@ def split_micro_batches(micro_batches: Sequence[PackedBatch], group: dist.Proces
 
 
 def _slice_batch(batch: PackedBatch, rank: int, group_size: int, group: dist.ProcessGroup) -> PackedBatch:
-    """Returns a rank's equal part of a packed sequence. Padding is appended as a sequence without labels."""
+    """Returns a rank's equal part of a micro-batch. Padding is appended as a sequence without labels."""
     size = math.ceil(batch.num_tokens / group_size)
     num_padding = size * group_size - batch.num_tokens
     span = slice(rank * size, (rank + 1) * size)

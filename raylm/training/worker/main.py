@@ -196,7 +196,7 @@ def build_callbacks(
         yield MovingAverage(training.ema_decay)
     yield Metrics()
     if run.strategy.rank == 0:
-        yield SharingLog(data.first_window)
+        yield SharingLog(data.first_window, data.order)
     if measures:
         yield Evaluation(*measures)
     can_generate = run.strategy.has_full_weights and not config.objective.spec.scores and not training.compile

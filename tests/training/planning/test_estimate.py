@@ -44,3 +44,22 @@ def test_the_time_includes_idling(make_plan: MakePlan, caplog: pytest.LogCapture
     assert "will be idle 50%" in caplog.text
     assert "workers are idle 50% of the time" in str(idle)
     assert idle.duration.max_s == pytest.approx(2 * busy.duration.max_s)
+
+
+def test_a_long_shared_prefix_leads_to_advice_that_works(
+    make_plan: MakePlan, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [{"input_ids": [4] * 1000 + [token] * 20, "labels": [-100] * 1000 + [token] * 20} for token in range(5, 13)]
+    settings = (f"data.train={write_rows(tmp_path / 'tools.jsonl', rows)}", "training.num_epochs=1")
+    assert make_plan(*settings, "training.micro_batch_tokens=2048").computed_tokens == 1160
+    assert "Long shared prefixes" not in caplog.text
+    assert make_plan(*settings).computed_tokens == 8160
+    assert "7.0 times as many tokens as it would with training.micro_batch_tokens=2048" in caplog.text
+
+
+@pytest.mark.parametrize(("value", "warns"), [(1, False), (4, True)])
+def test_a_batch_size_given_as_the_pass_size_gets_a_warning(
+    value: int, warns: bool, make_plan: MakePlan, caplog: pytest.LogCaptureFixture
+) -> None:
+    make_plan(f"training.micro_batch_tokens={value}")
+    assert ("counts tokens, not examples" in caplog.text) == warns
