@@ -345,7 +345,7 @@ def _translate_hyperparameters(
         defaults = flatten({"warmup_num_steps": 1000, "warmup_type": "log", **defaults}, "scheduler.params.")
         rest |= {key: value for key, value in defaults.items() if key not in given}
     settings |= {setting: rest[key] for key, setting in _COUNTERPARTS.items() if key in rest}
-    if "schedule.warmup_steps" in settings and config.schedule.warmup_ratio:
+    if "schedule.warmup_steps" in settings and config.schedule.warmup_ratio not in ("auto", 0):
         settings["schedule.warmup_ratio"] = 0
     return settings, [key for key in rest if key not in _COUNTERPARTS]
 

@@ -150,12 +150,15 @@ class ObjectiveSpec:
     defaults: its default settings. Their fields are the keys of the section that it accepts.
     needs_reference: needs the log-probabilities of the dataset under the reference model.
     scores: trains a model that has a score head in place of the output layer.
+    rate_factor: its learning rate relative to SFT's (optim/learning_rate.py). Preference and policy-gradient objectives
+        should move the model only a little.
     """
 
     row_kind: str
     defaults: ObjectiveSettings
     needs_reference: bool = False
     scores: bool = False
+    rate_factor: float = 0.1
 
     @property
     def setting_names(self) -> list[str]:
@@ -164,13 +167,13 @@ class ObjectiveSpec:
 
 
 OBJECTIVES = {
-    "sft": ObjectiveSpec(SUPERVISED, SftSettings()),
+    "sft": ObjectiveSpec(SUPERVISED, SftSettings(), rate_factor=1),
     "dpo": ObjectiveSpec(PAIRS, DpoSettings(), needs_reference=True),
     "ipo": ObjectiveSpec(PAIRS, IpoSettings(), needs_reference=True),
     "simpo": ObjectiveSpec(PAIRS, SimpoSettings()),
     "orpo": ObjectiveSpec(PAIRS, OrpoSettings()),
     "kto": ObjectiveSpec(LABELED, KtoSettings(), needs_reference=True),
-    "reward": ObjectiveSpec(PAIRS, RewardModelSettings(), scores=True),
+    "reward": ObjectiveSpec(PAIRS, RewardModelSettings(), scores=True, rate_factor=0.3),
     "grpo": ObjectiveSpec(PROMPTS, PolicyGradientSettings()),
     "dr_grpo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(advantages="centered", average="constant")),
     "rloo": ObjectiveSpec(PROMPTS, PolicyGradientSettings(advantages="leave_one_out", average="constant")),
@@ -187,11 +190,13 @@ OBJECTIVES = {
         PROMPTS, PolicyGradientSettings(average="tokens", clip_low=1.0, clip_high=4.0, keep_clipped=True)
     ),
     "raft": ObjectiveSpec(
-        PROMPTS, PolicyGradientSettings(advantages="best", average="tokens", importance_sampling_level="none")
+        PROMPTS,
+        PolicyGradientSettings(advantages="best", average="tokens", importance_sampling_level="none"),
+        rate_factor=1,
     ),
     "online_dpo": ObjectiveSpec(PROMPTS, DpoSettings()),
-    "distill": ObjectiveSpec(SUPERVISED, DistillationSettings(divergence="forward")),
-    "online_distill": ObjectiveSpec(PROMPTS, DistillationSettings(divergence="reverse")),
+    "distill": ObjectiveSpec(SUPERVISED, DistillationSettings(divergence="forward"), rate_factor=1),
+    "online_distill": ObjectiveSpec(PROMPTS, DistillationSettings(divergence="reverse"), rate_factor=1),
 }
 
 

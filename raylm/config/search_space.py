@@ -122,7 +122,7 @@ class DimensionConfig(BaseConfig):
     log_integers: IntegerRange | None = None
     """[low, high]: log-uniform over integers, both ends included."""
     suggested: Literal[True] | None = None
-    """Use the range that raylm suggests for the chosen optimizer and method. Only for `optimizer.learning_rate`."""
+    """Use a range centered on each trial's `auto` learning rate. Only for `optimizer.learning_rate`."""
     multiple_of: Annotated[float, Field(gt=0)] | None = None
     """Use only multiples of this number. The range's ends must be multiples too."""
     points: Annotated[int, Field(ge=2)] | None = None

@@ -4,15 +4,14 @@ from typing import Any, Literal, Self
 
 from pydantic import model_validator
 
-from raylm.config.base import BaseConfig, OptionalSection, ValueT, flatten_settings
+from raylm.config.base import BaseConfig, OptionalSection, ValueT
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
-from raylm.config.objective import LABELED, OBJECTIVES, PAIRS, SUPERVISED, ObjectiveConfig
+from raylm.config.objective import LABELED, PAIRS, SUPERVISED, ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
 from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
-    BASE_LEARNING_RATE,
     METHODS,
     CheckpointConfig,
     DeepspeedConfig,
@@ -28,18 +27,6 @@ from raylm.config.trainer import (
 )
 
 _ONLINE_SEQ_LEN = 1024
-
-
-def get_default_learning_rate(method: str, objective: str) -> float:
-    """Returns the default of `optimizer.learning_rate` for values of `training.method` and `objective.name`.
-
-    Preference and online objectives keep the low rate with adapters too. They should move the model only a little, and
-    are usually run at a tenth of the rate of supervised training, or less.
-    """
-    spec = OBJECTIVES[objective]
-    if spec.row_kind == SUPERVISED or spec.scores:
-        return METHODS[method].learning_rate
-    return BASE_LEARNING_RATE
 
 
 class TrainConfig(BaseConfig):
@@ -80,15 +67,6 @@ class TrainConfig(BaseConfig):
         if isinstance(objective, dict) and objective.get("name") == "online_distill" and not values.get("rollout"):
             return {**values, "rollout": {}}
         return values
-
-    @model_validator(mode="after")
-    def apply_default_learning_rate(self) -> Self:
-        """Fills in the default rate without marking it as set, so that overriding the method picks a new default."""
-        if not self.has_learning_rate:
-            values = {**dict(self.optimizer), "learning_rate": self.default_learning_rate}
-            optimizer = OptimizerConfig.model_construct(self.optimizer.model_fields_set, **values)
-            object.__setattr__(self, "optimizer", optimizer)  # the fields are frozen
-        return self
 
     @model_validator(mode="after")
     def check_unused_sections(self) -> Self:
@@ -233,12 +211,13 @@ class TrainConfig(BaseConfig):
     @model_validator(mode="after")
     def check_evaluation(self) -> Self:
         training = self.training
-        if (training.evaluates_at_intervals or training.eval_on_start) and not self.data.has_evaluation:
+        if (training.has_eval_interval or training.eval_on_start is True) and not self.data.has_evaluation:
             raise ValueError(
                 "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval. Set data.eval or "
                 "data.eval_ratio, or remove them"
             )
-        if self.exports_best and not (training.evaluates_at_intervals and self.checkpoint.keep_best):
+        evaluates_during_run = training.has_eval_interval or self.has_auto_eval_interval
+        if self.exports_best and not (evaluates_during_run and self.checkpoint.keep_best):
             raise ValueError(
                 "export.which=best, the default with early stopping, needs evaluations during the run and "
                 "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last"
@@ -319,29 +298,10 @@ class TrainConfig(BaseConfig):
                 f"one slow rollout would restart the workers. Raise cluster.stuck_timeout_s, or lower {setting}"
             )
 
-    def flatten_changed_settings(self) -> dict[str, Any]:
-        """Returns the settings that differ from their defaults, as `flatten_settings` does. The learning rate is
-        compared with `default_learning_rate`."""
-        settings = flatten_settings(self, changed=True)
-        settings["optimizer.learning_rate"] = self.optimizer.learning_rate
-        if self.optimizer.learning_rate == self.default_learning_rate:
-            del settings["optimizer.learning_rate"]
-        return settings
-
     @property
     def method(self) -> MethodSpec:
         """Properties of `training.method`."""
         return METHODS[self.training.method]
-
-    @property
-    def has_learning_rate(self) -> bool:
-        """Whether `optimizer.learning_rate` was set. Otherwise, it is `default_learning_rate`."""
-        return "learning_rate" in self.optimizer.model_fields_set
-
-    @property
-    def default_learning_rate(self) -> float:
-        """Default of `optimizer.learning_rate` for the method and the objective."""
-        return get_default_learning_rate(self.training.method, self.objective.name)
 
     @property
     def max_seq_len(self) -> int:
@@ -354,6 +314,12 @@ class TrainConfig(BaseConfig):
     def sequences_per_example(self) -> int:
         """The number of sequences that must share a forward pass: 2 for pairs and KTO, otherwise 1."""
         return 2 if self.objective.spec.row_kind in (PAIRS, LABELED) or self.objective.name == "online_dpo" else 1
+
+    @property
+    def has_auto_eval_interval(self) -> bool:
+        """Whether there's a validation set, and it's left to raylm when to evaluate."""
+        training = self.training
+        return self.data.has_evaluation and training.evals_per_epoch == "auto" and not training.has_eval_interval
 
     @property
     def exports_best(self) -> bool:

@@ -12,8 +12,7 @@ from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
 ExportDtype = Literal["auto", "bf16", "fp16", "fp32"]
-BASE_LEARNING_RATE = 2e-5
-"""Default learning rate of full fine-tuning."""
+_AUTO_WARMUP_RATIO = 0.05
 MIN_AUTO_PASS_TOKENS = 1024
 """With fewer tokens in a pass, a fast GPU mostly waits for Python to launch its kernels."""
 
@@ -26,29 +25,31 @@ class MethodSpec:
     merges: its changes are added to the base weights for the export.
     quantized: the frozen weights are stored as NF4; the export adds the changes to the original weights.
     freezes: supports `training.freeze`.
-    learning_rate: default of `optimizer.learning_rate`, for supervised training with AdamW.
+    trains_blocks: updates decoder blocks, whose learning rate depends on the model's width.
+    rate_factor: its learning rate relative to full fine-tuning's (optim/learning_rate.py).
     """
 
     adapter: bool = False
     merges: bool = False
     quantized: bool = False
     freezes: bool = False
-    learning_rate: float = BASE_LEARNING_RATE
+    trains_blocks: bool = True
+    rate_factor: float = 1
 
 
 METHODS = {
     "full": MethodSpec(freezes=True),
-    "lora": MethodSpec(adapter=True, merges=True, learning_rate=2e-4),
-    "qlora": MethodSpec(adapter=True, merges=True, quantized=True, learning_rate=2e-4),
-    "lisa": MethodSpec(freezes=True),
-    "trainable_tokens": MethodSpec(merges=True, learning_rate=1e-3),
+    "lora": MethodSpec(adapter=True, merges=True, rate_factor=20),
+    "qlora": MethodSpec(adapter=True, merges=True, quantized=True, rate_factor=20),
+    "lisa": MethodSpec(freezes=True, rate_factor=5),
+    "trainable_tokens": MethodSpec(merges=True, trains_blocks=False, rate_factor=100),
 }
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
 
 def _check_one_interval(config: BaseConfig, *names: str) -> None:
     """Raises ValueError if more than one of these settings is used."""
-    used = [name for name in names if getattr(config, name) is not None]
+    used = [name for name in names if getattr(config, name) not in (None, "auto")]
     if len(used) > 1:
         raise ValueError(f"{used[1]} can't be combined with {used[0]}. Remove one of them, or set {used[0]}=null")
 
@@ -56,7 +57,7 @@ def _check_one_interval(config: BaseConfig, *names: str) -> None:
 class TrainerConfig(BaseConfig):
     """A training run's method, strategy, batch size and length."""
 
-    method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "full"
+    method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "lora"
     """What to train. `full`: all weights (full fine-tuning). `lora`: low-rank adapters (see the `lora` section).
     `qlora`: LoRA on decoder blocks quantized to 4 bits. `lisa`: a few decoder blocks at a time (see the `lisa`
     section). `trainable_tokens`: only the input and output embeddings of tokens added by `raylm vocab extend`."""
@@ -107,13 +108,16 @@ class TrainerConfig(BaseConfig):
     resume: Location | None = None
     """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `run.dir`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Steps between evaluations. Default: only at the end. Needs `data.eval` or `data.eval_ratio`."""
-    evals_per_epoch: Annotated[int, Field(ge=1)] | None = None
-    """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch."""
+    """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
+    evals_per_epoch: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
+    """Evaluations per epoch, instead of `eval_interval_steps`. The last one is at the end of the epoch. `auto`: with a
+    validation set and no other interval, after each epoch, but at most 10 times per run and not in sweep trials.
+    `null`: only when the run ends."""
     eval_interval_minutes: Annotated[float, Field(gt=0)] | None = None
     """Minutes of training between evaluations, instead of `eval_interval_steps`."""
-    eval_on_start: bool = False
-    """Also evaluate before step 1 to get the base model's loss. Needs `data.eval` or `data.eval_ratio`."""
+    eval_on_start: bool | Literal["auto"] = "auto"
+    """Also evaluate before step 1 to get the base model's loss. `auto`: if there's a validation set (`data.eval` or
+    `data.eval_ratio`), except in sweep trials."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
     """Stop after this many evaluations without improvement. Needs `training.eval_interval_steps` or
     `training.evals_per_epoch`."""
@@ -153,9 +157,14 @@ class TrainerConfig(BaseConfig):
         return int(self.gradient_checkpointing)
 
     @property
-    def evaluates_at_intervals(self) -> bool:
-        """Whether evaluations run before the last step."""
-        return bool(self.eval_interval_steps or self.evals_per_epoch or self.eval_interval_minutes)
+    def explicit_evals_per_epoch(self) -> int | None:
+        """`evals_per_epoch` if it's a number."""
+        return None if self.evals_per_epoch == "auto" else self.evals_per_epoch
+
+    @property
+    def has_eval_interval(self) -> bool:
+        """Whether one of the three evaluation intervals is set to a number."""
+        return bool(self.eval_interval_steps or self.explicit_evals_per_epoch or self.eval_interval_minutes)
 
     @model_validator(mode="after")
     def check_intervals(self) -> Self:
@@ -164,8 +173,8 @@ class TrainerConfig(BaseConfig):
 
     @model_validator(mode="after")
     def check_early_stopping(self) -> Self:
-        if self.early_stopping_patience is not None and not self.evaluates_at_intervals:
-            raise ValueError("early_stopping_patience needs evaluations during the run. Set training.evals_per_epoch")
+        if self.early_stopping_patience is not None and not self.has_eval_interval:
+            raise ValueError("early_stopping_patience needs evaluations at set intervals. Set training.evals_per_epoch")
         return self
 
 
@@ -174,10 +183,9 @@ class OptimizerConfig(BaseConfig):
 
     name: str = "adamw"
     """Optimizer to use. Run `raylm optim list` to see them all."""
-    learning_rate: float = Field(default=BASE_LEARNING_RATE, gt=0)
-    """Peak learning rate. The default depends on `training.method`: 2e-4 for `lora` and `qlora`, and 1e-3 for
-    `trainable_tokens`, except with preference and online objectives (docs/training.md). A resumed run keeps its rate
-    unless you set one."""
+    learning_rate: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
+    """Peak learning rate. `auto` depends on the method, objective, optimizer and model width, such as 2e-4 for LoRA on
+    an 8B model (docs/training.md). A resumed run keeps its rate unless you set a number."""
     weight_decay: float = Field(default=0.0, ge=0)
     """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
     decay_embeddings: bool = True
@@ -189,6 +197,12 @@ class OptimizerConfig(BaseConfig):
     `training.freeze`. The first matching pattern applies. 0 freezes the parameter."""
     options: dict[str, float | bool | str | tuple[float, ...]] = {}
     """Extra optimizer arguments, such as `betas` or `eps`. `raylm optim list --json` prints the defaults."""
+
+    @property
+    def peak_rate(self) -> float:
+        """`learning_rate`, once the run has been resolved (training/resolve.py)."""
+        assert self.learning_rate != "auto"
+        return self.learning_rate
 
 
 class LossConfig(BaseConfig):
@@ -210,10 +224,10 @@ class ScheduleConfig(BaseConfig):
     name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
     """Learning rate schedule after warmup. `wsd` stays constant, then decays linearly at the end. `inverse_sqrt` decays
     as sqrt(warmup steps / step), so it requires warmup."""
-    warmup_steps: int = Field(default=0, ge=0)
-    """Number of steps to ramp the learning rate up from 0."""
-    warmup_ratio: float = Field(default=0.0, ge=0, lt=1)
-    """Warmup as a fraction of total steps, such as 0.1, instead of `warmup_steps`."""
+    warmup_steps: Annotated[int, Field(ge=0)] | None = None
+    """Number of steps to ramp the learning rate up from 0. Set it to 0 for no warmup."""
+    warmup_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = "auto"
+    """Warmup as a fraction of total steps, instead of `warmup_steps`. `auto`: 0.05, unless `warmup_steps` is set."""
     warmup_type: Literal["linear", "log"] = "linear"
     """Warmup curve. `log` follows log(step) / log(warmup steps), the default in DeepSpeed's schedulers."""
     min_ratio: float = Field(default=0.0, ge=0, le=1)
@@ -223,11 +237,18 @@ class ScheduleConfig(BaseConfig):
     decay_ratio: float = Field(default=0.1, gt=0, le=1)
     """`wsd`: fraction of the post-warmup steps spent decaying."""
 
+    @property
+    def warmup_fraction(self) -> float:
+        """`warmup_ratio` with `auto` resolved."""
+        if self.warmup_ratio != "auto":
+            return self.warmup_ratio
+        return _AUTO_WARMUP_RATIO if self.warmup_steps is None else 0.0
+
     @model_validator(mode="after")
     def check_warmup(self) -> Self:
-        if self.warmup_ratio and self.warmup_steps:
+        if self.warmup_fraction and self.warmup_steps:
             raise ValueError("warmup_ratio can't be combined with warmup_steps. Remove one of them, or set it to 0")
-        if self.name == "inverse_sqrt" and not (self.warmup_ratio or self.warmup_steps):
+        if self.name == "inverse_sqrt" and not (self.warmup_fraction or self.warmup_steps):
             raise ValueError("name=inverse_sqrt needs warmup to set its time scale. Set schedule.warmup_ratio")
         return self
 

@@ -292,6 +292,14 @@ def read_config_json(model: str, revision: str | None = None) -> dict[str, Any]:
     return read_json(Path(fetch_model_files(["config.json"], model, revision)) / "config.json")
 
 
+def read_hidden_size(path: str, revision: str | None = None) -> int | None:
+    """Returns the width of a model's text decoder, or None if its config.json doesn't say."""
+    config = read_config_json(resolve_model_folder(path, revision, needs_weights=False), revision)
+    config = config.get("text_config") or config
+    sizes = (config.get(key) for key in ("hidden_size", "n_embd", "n_embed", "d_model"))
+    return next((size for size in sizes if isinstance(size, int)), None)
+
+
 def read_json(file: AnyPath) -> dict[str, Any]:
     """Reads a JSON file of a model. Returns an empty dictionary if it does not exist. Raises ModelError for invalid
     JSON."""

@@ -31,11 +31,15 @@ def check_optimizer(config: OptimizerConfig) -> None:
         import torch
 
         try:  # only the constructor can check the values
-            without_patterns = config.model_copy(update={"learning_rates": {}})
-            build_optimizer([("0.weight", torch.nn.Parameter(torch.zeros(2, 2)))], without_patterns)
+            build_optimizer([("0.weight", torch.nn.Parameter(torch.zeros(2, 2)))], replace_rates(config))
         except (TypeError, ValueError, IndexError, AssertionError) as error:
             values = ", ".join(f"{name}={value!r}" for name, value in config.options.items())
             raise ConfigError("optimizer.options", f"{config.name} does not accept {values}: {error}.") from None
+
+
+def replace_rates(config: OptimizerConfig) -> OptimizerConfig:
+    """Returns the settings with one arbitrary learning rate, for trying out the optimizer without a model."""
+    return config.model_copy(update={"learning_rate": 1e-5, "learning_rates": {}})
 
 
 def list_option_names(name: str) -> set[str]:
@@ -67,7 +71,7 @@ def build_optimizer(
         unused -= set(patterns)
         decays = is_matrix(name, parameter.ndim) and (config.decay_embeddings or not _EMBEDDING.search(name))
         settings = {
-            "lr": config.learning_rates[patterns[0]] if patterns else config.learning_rate,
+            "lr": config.learning_rates[patterns[0]] if patterns else config.peak_rate,
             "weight_decay": config.weight_decay if decays else 0.0,
         }
         if spec.group_hidden:
@@ -78,13 +82,13 @@ def build_optimizer(
     if unused:
         raise ConfigError("optimizer.learning_rates", f"{sorted(unused)[0]!r} matches no trainable parameter.")
     # The group with the default learning rate comes first, because the first group's rate is logged.
-    ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.learning_rate)
+    ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.peak_rate)
     optimizer_class = _import_optimizer_class(config.name)
     if spec.counters:
         optimizer_class = count_per_parameter(optimizer_class, spec.counters)
     optimizer = optimizer_class(
         [{"params": members, **dict(settings)} for settings, members in ordered],
-        lr=config.learning_rate,
+        lr=config.peak_rate,
         **{**spec.options, **config.options},
     )
     optimizer.state.clear()  # torch.optim.Adagrad creates state here, and again in a parameter's first step

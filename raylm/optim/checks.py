@@ -1,13 +1,10 @@
 """Checks that the optimizer is compatible with a run's other settings."""
 
-import logging
 from typing import NoReturn
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, suggest_learning_rates, supports_strategy
-
-logger = logging.getLogger(__name__)
+from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec, supports_strategy
 
 
 def check_optimizer_use(config: TrainConfig) -> None:
@@ -45,18 +42,3 @@ def check_optimizer_use(config: TrainConfig) -> None:
         if interval % hessian_interval:
             problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={hessian_interval}"
             raise ConfigError("lisa.interval_steps", f"{problem}: blocks would start without an estimate.")
-
-
-def warn_about_default_learning_rate(config: TrainConfig) -> None:
-    """Warns if a run uses the default learning rate and it's outside the optimizer's suggested range."""
-    name = config.optimizer.name
-    default = config.default_learning_rate
-    low, high = suggest_learning_rates(name, default)
-    if not config.has_learning_rate and not low <= default <= high:
-        logger.warning(
-            "The default learning rate, %g, is for adamw. For %s, set optimizer.learning_rate between %g and %g.",
-            default,
-            name,
-            low,
-            high,
-        )

@@ -3,7 +3,6 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from raylm.config.trainer import BASE_LEARNING_RATE
 from raylm.errors import ConfigError, suggest_name
 
 
@@ -14,7 +13,7 @@ class OptimizerSpec:
     factory: "package.module:attribute", imported on use.
     source: the paper that defines the update rule.
     options: keyword arguments, with the paper's defaults.
-    learning_rates: suggested peak learning rate range for full fine-tuning.
+    learning_rates: suggested peak learning rate range for full fine-tuning of a 7B model. `auto` uses its middle.
     decay: "decoupled", or "L2" if it is added to the gradient.
     state: values stored per matrix element, in fp32 unless noted.
     eight_bit: number of 8-bit tensors in the state.
@@ -332,14 +331,6 @@ def get_optimizer_spec(name: str) -> OptimizerSpec:
     if name not in OPTIMIZERS:
         raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(name, OPTIMIZERS))
     return OPTIMIZERS[name]
-
-
-def suggest_learning_rates(name: str, default_learning_rate: float) -> tuple[float, float]:
-    """Returns an optimizer's learning rate range, scaled like the run's default rate (10x higher for LoRA than for full
-    fine-tuning). Raises ConfigError for an unknown name."""
-    factor = default_learning_rate / BASE_LEARNING_RATE
-    low, high = (float(f"{rate * factor:.6g}") for rate in get_optimizer_spec(name).learning_rates)
-    return low, high
 
 
 def supports_strategy(name: str, strategy: str) -> bool:

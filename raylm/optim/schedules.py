@@ -19,7 +19,7 @@ SHAPES: dict[str, Shape] = {
 
 def count_warmup_steps(config: ScheduleConfig, num_steps: int) -> int:
     """Returns the number of warmup steps in a run of `num_steps` steps."""
-    return math.ceil(config.warmup_ratio * num_steps) or config.warmup_steps
+    return math.ceil(config.warmup_fraction * num_steps) or config.warmup_steps or 0
 
 
 def compute_learning_rate_factor(config: ScheduleConfig, step: int, num_steps: int) -> float:

@@ -114,8 +114,7 @@ def plan(
         from raylm.training.planning.estimate import plan_training
 
         return plan_training(
-            resolved.config,
-            resolved.tokenizer,
+            resolved,
             tokens_per_second=tokens_per_second,
             memory_gib=memory_gib,
         )

@@ -50,10 +50,13 @@ def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) 
     )
 
 
-def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
-    """Returns the values that `choose_steps` filled in, as command-line overrides. Empty if it had no choice."""
+def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, has_auto_rate: bool = False) -> str:
+    """Returns the values that `auto` filled in, as command-line overrides. Empty if it had no choice."""
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
-    return " ".join(f"training.{name}={value:.10g}" for name, value in values.items() if value is not None)
+    overrides = [f"training.{name}={value:.10g}" for name, value in values.items() if value is not None]
+    if has_auto_rate:
+        overrides.append(f"optimizer.learning_rate={chosen.optimizer.peak_rate:g}")
+    return " ".join(overrides)
 
 
 def replace_auto(config: TrainConfig, **values: float | None) -> TrainConfig:

@@ -21,7 +21,7 @@ def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
     optimizer = config.optimizer
     if "date" not in data.model_fields_set:
         data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
-    if not config.has_learning_rate:
+    if optimizer.learning_rate == "auto":
         optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
     return replace_auto(
         config.model_copy(update={"data": data, "optimizer": optimizer}),

@@ -16,10 +16,17 @@ from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.train import TrainConfig
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.sources.rows import check_first_rows
-from raylm.models.folder import find_exported_model, locate_model, read_config_json, resolve_model_folder
+from raylm.models.folder import (
+    find_exported_model,
+    locate_model,
+    read_config_json,
+    read_hidden_size,
+    resolve_model_folder,
+)
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
+from raylm.optim.learning_rate import choose_learning_rate
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.training.checks.settings import check_settings
 from raylm.training.code_fingerprints import digest_code
@@ -45,6 +52,8 @@ class ResolvedRun:
     """Setting that names user code -> the code's digest."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
+    has_auto_rate: bool = False
+    """Whether `resolve` chose the learning rate."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` gets no columns of the rows. `check_before_start` imports it and sets this."""
 
@@ -78,11 +87,12 @@ def resolve(
             check_first_rows(files, config.data.role_map, config.objective, on_bad_row=config.data.on_bad_row)
     from raylm.data.tokenization.source import TokenizerSource
 
-    config = resolve_lengths(pins.pin_models(config))
+    has_auto_rate = config.optimizer.learning_rate == "auto"
+    config = resolve_learning_rate(resolve_lengths(pins.pin_models(config)))
     model = config.model
     folder = resolve_model_folder(model.path, needs_weights=needs_weights)
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code)
-    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits)
+    return ResolvedRun(config, tokenizer, train_files, eval_files, digest_code(config), pins.commits, has_auto_rate)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:
@@ -95,6 +105,16 @@ def resolve_lengths(config: TrainConfig) -> TrainConfig:
         lengths.append(_read_context(teacher, config.objective.teacher_revision))
     chosen = {"max_seq_len": int(min(lengths)), "chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN}
     return config.model_copy(update={"data": config.data.model_copy(update=chosen)})
+
+
+def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
+    """Returns the configuration with a number for `optimizer.learning_rate=auto`."""
+    optimizer = config.optimizer
+    if optimizer.learning_rate != "auto":
+        return config
+    width = read_hidden_size(config.model.path, config.model.revision)
+    rate = choose_learning_rate(config.training.method, config.objective.name, optimizer.name, width)
+    return config.model_copy(update={"optimizer": optimizer.model_copy(update={"learning_rate": rate})})
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:

@@ -157,7 +157,7 @@ def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num
         return f"all {num_steps} steps are done"
 
     def format_rate(length: int) -> str:
-        return f"{config.optimizer.learning_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
+        return f"{config.optimizer.peak_rate * compute_learning_rate_factor(config.schedule, step, length):.3g}"
 
     line = f"step {step + 1} of {num_steps}, learning rate {format_rate(num_steps)}"
     if previous_num_steps is None or previous_num_steps == num_steps:

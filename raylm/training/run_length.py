@@ -72,7 +72,7 @@ def describe_steps(order: BatchOrder) -> str:
 def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
     """Warns if the run is very short or shorter than its warmup, or if its pass size looks like a batch size."""
     training = config.training
-    warmup = config.schedule.warmup_steps
+    warmup = config.schedule.warmup_steps or 0
     steps = format_count(num_steps, "step")
     if num_steps < (training.max_steps or 0):
         logger.warning(

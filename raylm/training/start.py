@@ -74,8 +74,8 @@ def begin_attempt(
     from raylm.training.passes import warn_about_idle_workers
 
     config = data.resolve_auto(data.config)
-    if choice := describe_choice(resolved.config, config):
-        logger.info("auto: chose %s for this dataset", choice)
+    if choice := describe_choice(resolved.config, config, has_auto_rate=resolved.has_auto_rate):
+        logger.info("auto: chose %s", choice)
     resolved = replace(resolved, config=config)
     logger.info("data.train: %s", describe_steps(data.order))
     warn_about_run_length(config, data.order.num_steps)

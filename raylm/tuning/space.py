@@ -2,16 +2,18 @@
 
 import random
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from pydantic import JsonValue
 
 from raylm.config.objective import OBJECTIVES
 from raylm.config.search_space import DimensionConfig, build_distribution
-from raylm.config.train import get_default_learning_rate
-from raylm.config.trainer import BASE_LEARNING_RATE, METHODS
-from raylm.errors import ConfigError
-from raylm.optim.registry import suggest_learning_rates
+from raylm.config.trainer import METHODS
+from raylm.errors import ConfigError, RaylmError
+from raylm.models.folder import read_hidden_size
+from raylm.optim.learning_rate import suggest_learning_rates
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
@@ -19,6 +21,7 @@ Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
 _METHOD_KEY = "training.method"
 _OBJECTIVE_KEY = "objective.name"
+_MODEL_KEY = "model.path"
 MAX_GRID = 100_000
 
 
@@ -40,7 +43,7 @@ def find_dependencies(alternatives: Sequence[DimensionConfig]) -> set[str]:
     """Returns the keys of the settings that decide which values a setting can have."""
     keys = {key for dimension in alternatives for key in dimension.when}
     if any(dimension.suggested for dimension in alternatives):
-        keys |= {OPTIMIZER_KEY, _METHOD_KEY, _OBJECTIVE_KEY}
+        keys |= {OPTIMIZER_KEY, _METHOD_KEY, _OBJECTIVE_KEY, _MODEL_KEY}
     return keys
 
 
@@ -58,27 +61,39 @@ def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, Di
 
 
 def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
-    """Returns the first dimension whose conditions are met, or None. A suggested range resolves to the optimizer's
-    range for the training method. Raises ConfigError for an unknown optimizer."""
+    """Returns the first dimension whose conditions are met, or None. A suggested range is centered on the `auto`
+    learning rate. Raises ConfigError for an unknown optimizer."""
     for dimension in alternatives:
         if all(
             values.get(key) in (wanted if isinstance(wanted, list | tuple) else [wanted])
             for key, wanted in dimension.when.items()
         ):
             if dimension.suggested:
-                rates = suggest_learning_rates(str(values.get(OPTIMIZER_KEY)), _find_default_rate(values))
-                return DimensionConfig(loguniform=rates, points=dimension.points)
+                return DimensionConfig(loguniform=_suggest_rates(values), points=dimension.points)
             return dimension
     return None
 
 
-def _find_default_rate(values: Mapping[str, Any]) -> float:
-    """Returns the default learning rate for flat settings. Unknown names are reported when a trial is validated."""
+def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
+    """Returns the range for unchecked settings. A wrong method, objective or model is reported with its trial."""
     method = str(values.get(_METHOD_KEY))
-    objective = str(values.get(_OBJECTIVE_KEY, "sft"))
-    if method in METHODS and objective in OBJECTIVES:
-        return get_default_learning_rate(method, objective)
-    return BASE_LEARNING_RATE
+    objective = str(values.get(_OBJECTIVE_KEY))
+    width = None
+    if model := values.get(_MODEL_KEY):
+        with suppress(RaylmError):
+            width = _read_width(str(model), values.get("model.revision"))
+    return suggest_learning_rates(
+        method if method in METHODS else "full",
+        objective if objective in OBJECTIVES else "sft",
+        str(values.get(OPTIMIZER_KEY)),
+        width,
+    )
+
+
+@cache
+def _read_width(model: str, revision: str | None) -> int | None:
+    """Cached, because checking a sweep draws hundreds of points."""
+    return read_hidden_size(model, revision)
 
 
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:

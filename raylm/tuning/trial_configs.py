@@ -182,7 +182,7 @@ class TrialConfigs:
         if self.metric.startswith("eval/"):
             key = "training.eval_interval_steps"
             steps = config.training.eval_interval_steps
-            per_epoch = config.training.evals_per_epoch
+            per_epoch = config.training.explicit_evals_per_epoch
         if steps or per_epoch:
             intervals = {"interval_steps": steps, "saves_per_epoch": per_epoch, "interval_minutes": None}
             return {f"checkpoint.{name}": value for name, value in intervals.items()}

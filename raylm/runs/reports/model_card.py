@@ -110,7 +110,7 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key. A card is published, and any argument of an
     agent's command can be a secret, so only the executable and its script remain."""
     config = attempt.load_config()
-    changed = config.flatten_changed_settings() | find_overridden_settings(config)  # even if they are defaults
+    changed = flatten_settings(config, changed=True) | find_overridden_settings(config)  # even if they are defaults
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     if config.rollout and config.rollout.is_command:

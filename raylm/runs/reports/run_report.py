@@ -15,6 +15,7 @@ import numpy as np
 from pydantic import JsonValue
 from pydantic_core import to_json
 
+from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
@@ -120,7 +121,7 @@ def sum_phase_seconds(events: Sequence[dict[str, Any]], metrics: Sequence[dict[s
 
 
 def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
-    return {key: "null" if value is None else value for key, value in config.flatten_changed_settings().items()}
+    return {key: "null" if value is None else value for key, value in flatten_settings(config, changed=True).items()}
 
 
 def _load_settings(run_dir: Path) -> TrainConfig | None:

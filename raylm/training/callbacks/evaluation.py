@@ -15,6 +15,7 @@ from raylm.training.callbacks.ema import use_averaged_weights
 from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
+_MAX_AUTO_EVALUATIONS = 10
 _MAX_EXPONENT = 700
 """Limit of the loss for the perplexity: `math.exp` overflows a little above it."""
 
@@ -29,14 +30,8 @@ class Evaluation(Callback):
 
     def start(self, run: Run) -> None:
         """Evaluates the base model if `eval_on_start` is set. Retries the final evaluation if nothing else failed."""
-        config = run.config.training
-        self._interval = Interval(
-            run,
-            steps=config.eval_interval_steps,
-            per_epoch=config.evals_per_epoch,
-            minutes=config.eval_interval_minutes,
-        )
-        if config.eval_on_start and run.step == 0:
+        self._interval = _choose_interval(run)
+        if _evaluates_on_start(run) and run.step == 0:
             self._evaluate(run)
         elif run.is_over and run.strategy.broadcast(not _has_evaluated(run)):
             self._evaluate(run)
@@ -63,6 +58,26 @@ class Evaluation(Callback):
             results = [measure(run) for measure in self._measures]
         for metrics in results:  # after all measures, so that a failed evaluation has no metrics
             run.log(metrics)
+
+
+def _choose_interval(run: Run) -> Interval:
+    """`auto` adds no evaluations to a sweep's trials, which are compared only where they report."""
+    config = run.config.training
+    steps = config.eval_interval_steps
+    per_epoch = config.explicit_evals_per_epoch
+    if run.config.has_auto_eval_interval and not run.job.is_trial:
+        if len(run.job.steps_per_epoch) > _MAX_AUTO_EVALUATIONS:
+            steps = math.ceil(run.job.num_steps / _MAX_AUTO_EVALUATIONS)
+        else:
+            per_epoch = 1
+    return Interval(run, steps=steps, per_epoch=per_epoch, minutes=config.eval_interval_minutes)
+
+
+def _evaluates_on_start(run: Run) -> bool:
+    setting = run.config.training.eval_on_start
+    if isinstance(setting, bool):
+        return setting
+    return run.config.data.has_evaluation and not run.job.is_trial
 
 
 def _is_trial_out_of_time(run: Run) -> bool:

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.optim.checks import warn_about_default_learning_rate
 from raylm.runs.run_dir import check_run_dir
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve
@@ -45,7 +44,6 @@ def check_before_start(resolved: ResolvedRun) -> ResolvedRun:
     from raylm.training.export import prepare_export_tokenizer
 
     check_optimizer(config.optimizer)
-    warn_about_default_learning_rate(config)
     model = config.model
     model_config = check_models(config)
     if config.training.compile:

@@ -11,7 +11,6 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.data.estimate import DatasetEstimate, estimate_dataset
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError
 from raylm.models.checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
@@ -32,6 +31,7 @@ from raylm.training.planning.duration import Duration, count_extra_flops, estima
 from raylm.training.planning.memory import Memory, estimate_memory_by_strategy, format_strategy
 from raylm.training.planning.meta_module import build_meta_module
 from raylm.training.planning.plan import Plan
+from raylm.training.resolve import ResolvedRun
 from raylm.training.run_length import plan_order, warn_about_run_length
 from raylm.utils.device import resolve_precision
 
@@ -40,8 +40,7 @@ PROCESS_BYTES = 600 * 2**20
 
 
 def plan_training(
-    config: TrainConfig,
-    source: TokenizerSource,
+    resolved: ResolvedRun,
     *,
     tokens_per_second: float | None = None,
     memory_gib: float | None = None,
@@ -56,6 +55,8 @@ def plan_training(
     Raises RaylmError for every problem that would stop the run before it starts.
     """
     _check_options(tokens_per_second, memory_gib)
+    config = resolved.config
+    source = resolved.tokenizer
     if config.objective.is_online:
         raise ConfigError(
             "objective.name",
@@ -154,7 +155,7 @@ def plan_training(
         global_batch_size=order.global_batch_size,
         pass_tokens=pass_tokens,
         idle_ratio=passes.idle_ratio,
-        auto_settings=describe_choice(requested, config),
+        auto_settings=describe_choice(requested, config, has_auto_rate=resolved.has_auto_rate),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,

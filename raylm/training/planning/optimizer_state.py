@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
-from raylm.optim.build import build_optimizer, is_hidden
+from raylm.optim.build import build_optimizer, is_hidden, replace_rates
 from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.checkpoints.state import assign_owners
 from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
@@ -30,7 +30,7 @@ def estimate_state_bytes(
 
     names: names of the parameters, in the same order. Some optimizers treat matrices of decoder blocks differently.
     """
-    config_json = config.model_copy(update={"learning_rates": {}}).model_dump_json()
+    config_json = replace_rates(config).model_dump_json()
     return sum(
         _estimate_parameter_state_bytes(config_json, tuple(shape), is_hidden(name, len(shape)))
         for name, shape in zip(names or [""] * len(shapes), shapes, strict=True)

@@ -27,7 +27,7 @@ class Plan(ReadableResult):
     global_batch_size: number of examples in a step.
     pass_tokens: the size of the largest forward pass, for which the memory is planned.
     idle_ratio: the share of their time that workers wait for each other, which the duration includes.
-    auto_settings: the batch size, epochs and pass size that `auto` chose, as command-line overrides.
+    auto_settings: the batch size, epochs, pass size and learning rate that `auto` chose, as command-line overrides.
     gradient_checkpointing: its value, with `auto` resolved.
     checkpointing_advice: a recommendation for a faster or leaner value, or an empty string.
     flops: floating-point operations of all matrix products (models/flops.py).

@@ -19,9 +19,7 @@ from openai.types.fine_tuning.fine_tuning_job import Error, Hyperparameters, Met
 from openai.types.fine_tuning.jobs.fine_tuning_job_checkpoint import FineTuningJobCheckpoint, Metrics
 from pydantic import BaseModel, JsonValue
 
-from raylm.config.load import read_yaml
 from raylm.config.objective import ObjectiveConfig
-from raylm.config.train import get_default_learning_rate
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
 from raylm.runs.metrics import read_events, read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
@@ -92,14 +90,12 @@ def describe_upload(upload: Upload) -> FileObject:
 def describe_job(job: FineTuneJob) -> JobObject:
     """Returns OpenAI's job. Once the run has read its data, `auto` is replaced by the chosen values."""
     request = job.record.request
-    settings = read_yaml(job.folder.yaml)
-    default_rate = get_default_learning_rate(settings["training"]["method"], request.objective)
     summary: dict[str, int] = {}
     with suppress(OSError, ValueError):
         summary = json.loads((job.run.path / SUMMARY_FILE).read_text())
     hyperparameters = Hyperparameters(
         batch_size=request.options.batch_size or summary.get("examples_per_step") or "auto",
-        learning_rate_multiplier=round(float(settings["optimizer"]["learning_rate"]) / default_rate, 9),
+        learning_rate_multiplier=None if request.learning_rate else request.options.learning_rate_multiplier or 1,
         n_epochs=request.options.n_epochs or summary.get("num_epochs") or "auto",
     )
     values = hyperparameters.model_dump()

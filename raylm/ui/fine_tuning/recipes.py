@@ -45,10 +45,7 @@ def get_default_recipe(model: str) -> RecipeName:
 
 def build_recipe_settings(model: str, recipe: RecipeName | None) -> dict[str, JsonValue]:
     """Returns the settings of a recipe for a model, by dotted key."""
-    settings: dict[str, JsonValue] = {
-        "training.method": recipe or get_default_recipe(model),
-        "schedule.warmup_ratio": 0.05,
-    }
+    settings: dict[str, JsonValue] = {"training.method": recipe or get_default_recipe(model)}
     if model in MODEL_RECIPES:
         settings |= {"training.gradient_checkpointing": True, "cluster.use_gpu": True}
     return settings

@@ -6,7 +6,7 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from raylm.config.load import load_config, to_yaml
-from raylm.config.train import TrainConfig, get_default_learning_rate
+from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
@@ -48,7 +48,14 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
     uploads = [store.find(file_id) for file_id in request.file_ids]
     try:
         settings = _translate(request, [store.locate(upload) for upload in uploads])
-        return CheckedJob(settings, check_rows(load_config(TrainConfig, settings)))
+        train_config = load_config(TrainConfig, settings)
+        rows = check_rows(train_config)
+        if multiplier := request.options.learning_rate_multiplier:
+            from raylm.training.resolve import resolve_learning_rate
+
+            rate = multiplier * resolve_learning_rate(train_config).optimizer.peak_rate
+            settings["optimizer.learning_rate"] = float(f"{rate:.12g}")
+        return CheckedJob(settings, rows)
     except RaylmError as error:
         parts = [error.where, error.problem, error.remedy]
         for upload in uploads:
@@ -89,13 +96,9 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "training.num_epochs": request.options.n_epochs,
         "training.max_steps": request.max_steps,
         "cluster.num_workers": request.num_workers if request.num_workers > 1 else None,
+        "optimizer.learning_rate": request.learning_rate,
+        "objective.name": request.objective,
     }
-    default_rate = get_default_learning_rate(str(settings["training.method"]), request.objective)
-    multiplied_rate = float(f"{default_rate * (request.options.learning_rate_multiplier or 1):.12g}")
-    settings["optimizer.learning_rate"] = request.learning_rate or multiplied_rate
-    settings["objective.name"] = request.objective
     if isinstance(request.options, DpoOptions):
         settings["objective.beta"] = request.options.beta
-    if request.validation_file or request.eval_ratio:
-        settings |= {"training.eval_on_start": True, "training.evals_per_epoch": 1}
     return {key: value for key, value in settings.items() if value is not None}

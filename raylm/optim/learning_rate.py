@@ -1,0 +1,35 @@
+"""The rule behind `optimizer.learning_rate=auto`, and the range that sweeps search around it.
+
+- Method: full fine-tuning sits between Tulu 3 (arXiv:2411.15124) and Zephyr (arXiv:2310.16944). LoRA follows the
+  alignment-handbook and Unsloth, and LISA its paper (arXiv:2403.17919).
+- Objective: Tulu 3 runs DPO at a tenth of its SFT rate, and its 8B reward model at 3e-6. TRL's GRPO default is 1e-6.
+- Width: Adam's best rate for hidden matrices falls as 1 / width (arXiv:2203.03466). This is the least certain term.
+  It's capped because LoRA mostly diverged at 3e-3 in tinker-cookbook's sweeps.
+"""
+
+import statistics
+
+from raylm.config.objective import OBJECTIVES
+from raylm.config.trainer import METHODS
+from raylm.optim.registry import get_optimizer_spec
+
+_REFERENCE_WIDTH = 4096
+_MAX_WIDTH_FACTOR = 5
+
+
+def choose_learning_rate(method: str, objective: str, optimizer: str, width: int | None) -> float:
+    """Returns the middle of the suggested range on a log scale, rounded to two digits."""
+    rate = statistics.geometric_mean(suggest_learning_rates(method, objective, optimizer, width))
+    return float(f"{rate:.2g}")
+
+
+def suggest_learning_rates(method: str, objective: str, optimizer: str, width: int | None) -> tuple[float, float]:
+    """Returns the optimizer's learning rate range, scaled for a run. Raises ConfigError for an unknown optimizer.
+
+    width: the model's hidden size. Without it, the range is for a 7B model.
+    """
+    factor = METHODS[method].rate_factor * OBJECTIVES[objective].rate_factor
+    if width and METHODS[method].trains_blocks:
+        factor *= min(_MAX_WIDTH_FACTOR, _REFERENCE_WIDTH / width)
+    low, high = (float(f"{rate * factor:.6g}") for rate in get_optimizer_spec(optimizer).learning_rates)
+    return low, high
