@@ -154,6 +154,7 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     config = load_config(
         TrainConfig,
         {
+            "training.method": "full",
             "model": {"path": folder},
             "data": {"train": "pairs.jsonl", "max_seq_len": 2048},
             "objective": settings,

@@ -146,6 +146,7 @@ def measure_start(model: Path, file: Path) -> StartTime:
     with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
         run = Path(scratch, "run")
         settings = {
+            "training.method": "full",
             "model.path": str(model),
             "run.dir": str(run),
             "data.train": str(file),
@@ -220,6 +221,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
             (folder / f"rows/{number:06d}.jsonl").hardlink_to(piece.file)
         max_steps = num_copies * piece.num_rows // GLOBAL_BATCH_SIZE
         sections = {
+            "training.method": "full",
             "model": {"path": str(piece.model)},
             "run": {"dir": str(folder / "run")},
             "data": {"train": str(folder / "rows"), "max_seq_len": piece.max_seq_len, "cache": str(piece.cache)},

@@ -94,6 +94,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
     run = RunDir(folder / "run")
     run.path.mkdir()
     settings = {
+        "training.method": "full",
         "model": {"path": str(resolve_model_folder(STUDENT))},
         "objective": {"name": "online_distill", "teacher": str(resolve_model_folder(TEACHER))},
         "rollout": {
@@ -106,7 +107,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
         "run": {"dir": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "micro_batch_tokens": 512, "max_steps": steps, "precision": "fp32"},
         "optimizer": {"learning_rate": RATE, "weight_decay": 0.0, "max_grad_norm": 1e9},
-        "schedule": {"name": "constant"},
+        "schedule": {"name": "constant", "warmup_steps": 0},
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings, {"training.callbacks": [Clock()]})

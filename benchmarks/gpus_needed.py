@@ -60,7 +60,14 @@ def gpus_needed(folder: Path, method: str) -> str:
         data = {"train": "unused", "max_seq_len": 4096}
         cluster = {"num_workers": gpus}
         return load_config(
-            TrainConfig, {"model": {"path": str(folder)}, "data": data, "training": training, "cluster": cluster}
+            TrainConfig,
+            {
+                "optimizer.learning_rate": 2e-5,
+                "model": {"path": str(folder)},
+                "data": data,
+                "training": training,
+                "cluster": cluster,
+            },
         )
 
     module, _ = build_meta_module(config_of(2), "bf16")

@@ -110,6 +110,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
     run = RunDir(folder / f"raylm-{objective}")
     run.path.mkdir()
     settings = {
+        "training.method": "full",
         "model": {"path": str(folder / "model")},
         "objective": {"name": objective},
         "rollout": {
@@ -124,7 +125,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
         "run": {"dir": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "max_steps": NUM_STEPS, "precision": "fp32"},
         "optimizer": {"learning_rate": RATE, "weight_decay": 0.0, "max_grad_norm": 1e9},
-        "schedule": {"name": "constant"},
+        "schedule": {"name": "constant", "warmup_steps": 0},
         "export": {"enabled": False},
     }
     config = load_config(TrainConfig, settings)

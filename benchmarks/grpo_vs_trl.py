@@ -129,6 +129,7 @@ def run_raylm(folder: Path, steps: int) -> None:
         "training.micro_batch_tokens": 512,
         "training.max_steps": steps,
         "optimizer.learning_rate": SLOW_RATE,
+        "schedule.warmup_steps": 0,
         "export.enabled": False,
     }
     raylm.train(EXAMPLE, settings, callbacks=[RaylmClock()])

@@ -84,6 +84,7 @@ def config_of(name: str, ranks: int, folder: Path, strategy: str = "fsdp", metho
     from raylm.config.train import TrainConfig
 
     tree: dict[str, Any] = {
+        "optimizer.learning_rate": 2e-5,
         "model": {"path": str(folder / name)},
         "data": {"train": str(folder / "data.jsonl")},
         "cluster": {"num_workers": ranks},

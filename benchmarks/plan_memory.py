@@ -309,6 +309,7 @@ def main() -> None:
                 if wanted and name not in wanted:
                     continue
                 base: dict[str, Any] = {
+                    "optimizer.learning_rate": 2e-5,
                     "model": {"path": str(model)},
                     "data": {"train": "unused.json"},
                     "run": {"dir": f"{scratch}/{name}"},

@@ -46,6 +46,7 @@ def _settings(folder: Path) -> dict[str, Any]:
         rows = [{"prompt": f"question {n} " + "why " * (n % 7), "completion": "yes " * (1 + n % 5)} for n in range(64)]
         data.write_text(json.dumps(rows))
     return {
+        "training.method": "full",
         "model.path": str(model),
         "data.train": str(data),
         "data.max_seq_len": 64,
@@ -141,7 +142,7 @@ def _stalls(model: str, tokens: int, steps: int, folder: Path) -> tuple[dict[str
     keep_freed_memory()
     device = torch.device("cpu")
     module = LossModule(load_model(ModelConfig(path=model), device))
-    strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerConfig()), device)
+    strategy = SingleStrategy(module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=2e-5)), device)
     rng = np.random.default_rng(0)
     rows = [rng.integers(0, 40_000, ROW).astype(np.int32) for _ in range(tokens // ROW)]
     batches = [collate([row], [np.arange(ROW) % 2 == 0]) for row in rows]

@@ -115,6 +115,7 @@ def configure_raylm(setup: Setup, batch_size: int) -> dict[str, object]:
     data = setup.scratch / "train.jsonl"
     data.write_text("".join(f"{json.dumps(row)}\n" for row in setup.workload.generate_rows()))
     return {
+        "training.method": "full",
         "model.path": setup.model,
         "data.train": data,
         "data.max_seq_len": setup.workload.max_seq_len,
@@ -125,6 +126,7 @@ def configure_raylm(setup: Setup, batch_size: int) -> dict[str, object]:
         "training.gradient_checkpointing": False,
         "optimizer.learning_rate": LEARNING_RATE,
         "schedule.name": "constant",
+        "schedule.warmup_steps": 0,
         "export.enabled": False,
         "run.dir": setup.scratch / "run",
     }

@@ -27,7 +27,7 @@ if __name__ == "__main__":
         config = {
             "model": {"path": "HuggingFaceTB/SmolLM2-135M-Instruct"},
             "data": {"train": chats, "eval_ratio": 0.1},
-            "training": {"strategy": "deepspeed", "num_epochs": 1, "resume": "auto"},
+            "training": {"method": "full", "strategy": "deepspeed", "num_epochs": 1, "resume": "auto"},
             "deepspeed": {"stage": 3},
             "cluster": {"num_workers": 2},
         }

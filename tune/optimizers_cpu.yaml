@@ -12,7 +12,7 @@ base:
     truncation: keep_start
   training: {method: full, max_steps: 20, global_batch_size: 1, precision: fp32}
   optimizer: {weight_decay: 0}
-  schedule: {name: cosine}
+  schedule: {name: cosine, warmup_steps: 0}
   metrics: {log_interval_steps: 1}
 dir: runs/sweeps/optimizers-cpu
 space:

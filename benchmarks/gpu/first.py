@@ -56,7 +56,13 @@ def build(size: str, attention: str, *settings: str) -> Strategy:
     shape = (64, 128, 2, 4, 2) if IS_REHEARSAL else SIZES[size]
     names = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads")
     llama = LlamaConfig(**dict(zip(names, shape, strict=True)), vocab_size=VOCABULARY, max_position_embeddings=8192)
-    base = {"model": {"path": "random"}, "data": {"train": "random"}, "training": {"gradient_checkpointing": True}}
+    base = {
+        "training.method": "full",
+        "optimizer.learning_rate": 2e-5,
+        "model": {"path": "random"},
+        "data": {"train": "random"},
+        "training": {"gradient_checkpointing": True},
+    }
     config = load_config(TrainConfig, base, ["training.global_batch_size=1", *settings])
     with GPU:
         model = LlamaForCausalLM._from_config(

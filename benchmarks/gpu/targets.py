@@ -98,6 +98,8 @@ def write_model_config(name: str, folder: Path) -> None:
 def make_config(case: Case, folder: Path, tokens: int) -> TrainConfig:
     """Returns the configuration of a case. folder: has the config.json of its model."""
     base = {
+        "training.method": "full",
+        "optimizer.learning_rate": 2e-5,
         "model.path": str(folder),
         "data": {"train": "random", "max_seq_len": tokens},
         "training": {"precision": PRECISION, "global_batch_size": case.num_gpus * case.micro_batches},

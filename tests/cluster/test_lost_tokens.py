@@ -12,10 +12,12 @@ from tests import in_process
 from tests.cluster.conftest import ADDRESS, Hosts
 from tests.cluster.support import NO_DASHBOARD
 from tests.integration.window_support import read_steps, write_mix
+from tests.settings import PLAIN_FULL
 from tests.waiting import wait_until
 
 NUM_STEPS = 12
 SETTINGS = {
+    **PLAIN_FULL,
     "data.max_seq_len": 256,
     "data.piece_bytes": 2**15,
     "data.window_bytes": 2**20,

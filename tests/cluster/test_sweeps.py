@@ -11,6 +11,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.tuning.trials import read_trials
 from tests.cluster.conftest import Hosts
 from tests.cluster.support import NO_DASHBOARD, share_inputs
+from tests.settings import PLAIN_FULL
 from tests.waiting import wait_until
 
 
@@ -23,6 +24,7 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     (three.shared / "rows.jsonl").write_text("\n".join(rows))
     streaming = {"piece_bytes": 4096, "window_bytes": 16384, "cache": False}
     base = {
+        **PLAIN_FULL,
         "model.path": "/mnt/model",
         "data": {"train": "/mnt/rows.jsonl", "max_seq_len": 64, **streaming},
         "training": {"global_batch_size": 1, "max_steps": 400, "eval_interval_steps": 50},

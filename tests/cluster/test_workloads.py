@@ -9,6 +9,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.metrics import read_metrics
 from tests.cluster.conftest import ADDRESS, Hosts
 from tests.cluster.support import ASK, NO_DASHBOARD, share_inputs, train_command
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
 
@@ -36,6 +37,7 @@ def test_a_worker_trains_with_an_engine_on_another_host(three: Hosts) -> None:
     rows = [{"prompt": f"who are you {number}?"} for number in range(6)]
     (three.shared / "prompts.json").write_text(json.dumps(rows))
     config = {
+        **PLAIN_FULL,
         "model": {"path": "/mnt/model"},
         "data": {"train": "/mnt/prompts.json", "max_seq_len": 128},
         "objective": {"name": "grpo"},

@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.optim.build import check_optimizer
 
-BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}, "cluster.num_workers": 2}
+BASE = {"training.method": "full", "model": {"path": "model"}, "data": {"train": "data.json"}, "cluster.num_workers": 2}
 CPU = {"device": "cpu"}
 FP16_ZERO = {"fp16": {"enabled": True}, "zero_optimization": {"stage": 2}}
 FROM_ANOTHER_TRAINER = {

@@ -10,12 +10,12 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
-BASE = {"model": {"path": "model"}, "data": {"train": "data.json"}}
+BASE = {"training.method": "full", "model": {"path": "model"}, "data": {"train": "data.json"}}
 
 
 def test_a_file_overrides_and_a_mapping_give_the_same_tree(tmp_path: Path) -> None:
     path = tmp_path / "c.yaml"
-    path.write_text("model: {path: model}\ndata: {train: data.json}\n")
+    path.write_text("model: {path: model}\ndata: {train: data.json}\ntraining: {method: full}\n")
     from_file = load_config(TrainConfig, path, ["optimizer.learning_rate=1e-4", "training.num_epochs=2"])
     from_mapping = load_config(TrainConfig, {**BASE, "optimizer.learning_rate": 1e-4}, {"training": {"num_epochs": 2}})
     assert from_file == from_mapping

@@ -70,7 +70,7 @@ def roll_out(model: str, gpu_fraction: float, **engine: Any) -> Any:
 
     rollout = {"rewards": "unused.py:reward", "engine": engine}
     sections = {"data": {"train": "unused", "template": "chatml"}, "objective": {"name": "grpo"}, "rollout": rollout}
-    config = TrainConfig.model_validate({"model": {"path": model}, **sections})
+    config = TrainConfig.model_validate({"model": {"path": model}, "training": {"method": "full"}, **sections})
     start = partial(RolloutEngine, config, gpu_fraction=gpu_fraction, run_dir=Path(model))
     return _intercept("vllm.AsyncLLMEngine.from_engine_args", lambda arguments: arguments, start)
 

@@ -19,6 +19,7 @@ from openai import OpenAI
 from raylm.runs.metrics import read_events, read_metrics
 from tests.conftest import command_line, is_running, make_environment_with_gpus
 from tests.ports import free_port
+from tests.settings import PLAIN_FULL
 from tests.suites import skip_without_vllm
 from tests.tiny import build_tiny_model
 from tests.waiting import wait_until
@@ -39,6 +40,7 @@ def write_training(folder: Path) -> Path:
     data = folder / "data.jsonl"
     data.write_text("".join(json.dumps(rows[number % len(rows)]) + "\n" for number in range(NUM_ROWS)))
     config = {
+        **PLAIN_FULL,
         "model": {"path": str(build_tiny_model(folder / "model", hidden_size=128, max_position_embeddings=384))},
         "data": {"train": str(data), "system": SYSTEM, "max_seq_len": 384, "piece_bytes": 4096, "window_bytes": 24_000},
         "run": {"dir": str(folder / "run")},
@@ -132,6 +134,7 @@ def test_an_engine_samples_from_the_adapter_that_grpo_trains(use_gpu: bool, tmp_
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": prompt}) + "\n" for prompt in COMPLETIONS))
     config = {
+        **PLAIN_FULL,
         "model": {"path": str(build_tiny_model(tmp_path / "model", hidden_size=128))},
         "data": {"train": str(prompts), "max_seq_len": 128},
         "run": {"dir": str(tmp_path / "run")},

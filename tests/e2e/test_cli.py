@@ -79,7 +79,7 @@ def test_version_and_help(run_here: Run) -> None:
 def test_config_show_resolves_and_is_json_on_request(config: Path, run_here: Run) -> None:
     done = run_here("config", "show", str(config), "training.num_epochs=3", "--json")
     assert json.loads(done.stdout)["training"]["num_epochs"] == 3
-    assert "learning_rate: 2.0e-05" in run_here("config", "show", str(config)).stdout
+    assert "learning_rate: auto" in run_here("config", "show", str(config)).stdout
 
 
 def test_a_users_fault_is_one_line_and_exit_code_2(config: Path, run_here: Run, tmp_path: Path) -> None:
@@ -212,6 +212,7 @@ def test_plan_prints_a_table_or_json_and_refuses_what_training_would(config: Pat
     done = run_here("plan", str(config), "--tokens-per-second", "100", "training.global_batch_size=1")
     assert done.returncode == 0, done.stderr[-3000:]
     assert "* single" in done.stdout
+    assert "optimizer.learning_rate=0.001" in done.stdout
     found = json.loads(run_here("plan", str(config), "--tokens-per-second", "100", "--json").stdout)
     assert found["fits"]
     assert [row["name"] for row in found["memory"] if row["chosen"]] == ["single"]

@@ -195,7 +195,15 @@ def test_train_runs_as_a_job(
 
     run_dir = tmp_path / "run"
     settings = [f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64", f"run.dir={run_dir}"]
-    job = submit("train", "tiny.yaml", *settings, "data.eval=eval.json", "--json")
+    job = submit(
+        "train",
+        "tiny.yaml",
+        *settings,
+        "data.eval=eval.json",
+        "training.eval_on_start=false",
+        "training.evals_per_epoch=null",
+        "--json",
+    )
     assert result_of(job)["steps"] == 4
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3, 4]
     assert (run_dir / "export" / "model.safetensors").is_file()

@@ -18,6 +18,7 @@ from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.gradient_faults import AGREE, plant_fault, record_messages
 from tests.models.test_families import FAMILIES
 from tests.ranks import Ranks
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
@@ -363,7 +364,7 @@ def peak_at_scale(rank: int, world_size: int) -> float:
         module = module_file.LossModule(model).train()
 
         def build(named: Any) -> Any:
-            return build_optimizer(named, OptimizerConfig())
+            return build_optimizer(named, OptimizerConfig(learning_rate=2e-5))
 
         strategy = fsdp.FsdpStrategy(module, build, GPU, FsdpConfig(), "bf16")
         tracker = MemTracker()
@@ -418,7 +419,7 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
     from tests import in_process
     from tests.gpu.pretended import pretended_gpu
 
-    settings = {"model.path": model, "data.train": data, "data.max_seq_len": 64, "training.max_steps": 2}
+    settings = {**PLAIN_FULL, "model.path": model, "data.train": data, "data.max_seq_len": 64, "training.max_steps": 2}
     losses = []
     with (
         pretended_gpu(),

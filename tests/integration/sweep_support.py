@@ -7,6 +7,8 @@ from typing import Any
 
 import yaml
 
+from tests.settings import PLAIN_FULL
+
 ROOT = Path(__file__).parents[2]
 _SWEEP = ("-m", "raylm.cli", "sweep")
 
@@ -15,6 +17,7 @@ def write_sweep(folder: Path, model: Path, data: Path, evaluation: Path, **setti
     """Writes the YAML file of a sweep over the learning rate. Trials have 12 steps, and report every three steps."""
     tree: dict[str, Any] = {
         "base": {
+            **PLAIN_FULL,
             "model": {"path": str(model)},
             "data": {"train": str(data), "eval": str(evaluation), "max_seq_len": 64},
             "training": {

@@ -29,6 +29,7 @@ from raylm.utils.urls import hide_folders
 from tests import in_process
 from tests.notebook import run_cells
 from tests.published import build_published
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
 
@@ -137,6 +138,7 @@ class Case:
         self.data = folder / f"{self.configuration.rows}.jsonl"
         self.uses_api = num_workers > 1
         common = {
+            **PLAIN_FULL,
             "model.path": "FOLDER/model",
             "data.max_seq_len": 128,
             "training.precision": "fp32",

@@ -17,6 +17,7 @@ from raylm.errors import CheckpointError
 from raylm.runs.metrics import read_events, read_metrics
 from tests import in_process
 from tests.conftest import PAIRS, command_line
+from tests.settings import PLAIN_FULL
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 
@@ -24,6 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
 @pytest.fixture
 def settings(tiny_model_dir: Path, write_dataset: Any) -> dict[str, Any]:
     return {
+        **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
         "data.train": str(write_dataset(PAIRS)),
         "data.max_seq_len": 64,

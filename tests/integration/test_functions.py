@@ -16,6 +16,7 @@ from raylm.runs.attempts import read_attempts
 from tests import in_process
 from tests.conftest import PAIRS
 from tests.notebook import find_files_with, run_cells
+from tests.settings import PLAIN_FULL
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
 
@@ -39,7 +40,7 @@ class LogProcess(Callback):
 def settings(tiny_model_dir: Path, write_dataset: Any) -> dict[str, Any]:
     training = {"max_steps": 1, "global_batch_size": 2, "precision": "fp32"}
     data = {"train": Path(write_dataset(PAIRS)), "max_seq_len": 64}
-    return {"model.path": tiny_model_dir, "data": data, "training": training, "metrics.report_to": []}
+    return {**PLAIN_FULL, "model.path": tiny_model_dir, "data": data, "training": training, "metrics.report_to": []}
 
 
 def test_a_run_resumes_only_with_its_function_and_notices_a_change(

@@ -19,6 +19,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.utils.remote_path import parse_path
 from tests import in_process
 from tests.conftest import PAIRS
+from tests.settings import PLAIN_FULL
 from tests.tables import TABLE, assert_converted, read_dataset, read_files, save_object
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -52,6 +53,7 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
     weighted = {"path": others, "weight": 2, "columns": {"prompt": "ask"}}
     run = tmp_path / "run"
     settings = {
+        **PLAIN_FULL,
         **TRAINING,
         "model.path": str(tiny_model_dir),
         "data.train": [shuffled, weighted],
@@ -156,7 +158,12 @@ def test_another_machine_resumes_with_the_copy_in_object_storage(
     import ray.data
 
     storage = f"s3://data/runs?endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
-    settings = {**TRAINING, "model.path": str(tiny_model_dir), "run": {"dir": "one", "storage_path": storage}}
+    settings = {
+        **PLAIN_FULL,
+        **TRAINING,
+        "model.path": str(tiny_model_dir),
+        "run": {"dir": "one", "storage_path": storage},
+    }
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
     in_process.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "second"))

@@ -22,6 +22,7 @@ from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest, start_e
 from raylm.runs.checkpoints.layout import compute_sha256
 from raylm.runs.metrics import read_metrics
 from tests import in_process
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
@@ -41,6 +42,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     rows = [{"prompt": f"who are you {number}?", "bonus": number} for number in range(6)]
     (folder / "prompts.json").write_text(json.dumps(rows))
     return {
+        **PLAIN_FULL,
         "model.path": str(model),
         "data": {"train": str(folder / "prompts.json"), "eval": str(folder / "prompts.json"), "max_seq_len": 128},
         "objective.name": "grpo",

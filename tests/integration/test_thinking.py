@@ -11,6 +11,7 @@ from pyarrow import feather
 from transformers import AutoModelForCausalLM
 
 from tests import in_process
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model, build_tokenizer
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -83,6 +84,7 @@ def noted(folder: Path, name: str) -> Any:
 def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Path) -> None:
     """Also covers two workers that share an engine and generate one batch ahead."""
     settings = {
+        **PLAIN_FULL,
         "model.path": build_model(tmp_path / "model"),
         "data": {"train": f"{tmp_path}/sums.json", "max_seq_len": 256},
         "objective.name": "dapo",

@@ -23,6 +23,7 @@ from raylm.runs.run_dir import delete_run
 from raylm.training.callbacks import Callback, Run
 from tests import in_process
 from tests.conftest import PAIRS, command_line, write_conversations
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 from tests.training.support import read_checkpoint
 
@@ -32,6 +33,7 @@ pytestmark = pytest.mark.usefixtures("ray_cluster")
 @pytest.fixture
 def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[str, Any]:
     return {
+        **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
         "data.train": str(write_dataset(PAIRS)),
         "data.max_seq_len": 64,
@@ -68,6 +70,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     (folder / "eval.json").write_text(json.dumps(rows[:7]))
     sources = [str(folder / "plain.json"), {"path": str(folder / "alpaca.json"), "weight": 2}]
     return {
+        **PLAIN_FULL,
         "model.path": str(folder / "gpt2"),
         "data": {"train": sources, "eval": str(folder / "eval.json"), "max_seq_len": 64},
         "data.template": "disable",

@@ -8,6 +8,7 @@ import torch
 
 import raylm
 from tests import in_process
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.slow]
@@ -20,6 +21,7 @@ def settings(tmp_path: Path, write_dataset: Any) -> dict[str, Any]:
     raylm.extend_vocabulary({"model": str(base), "output": str(extended), "special": ["<|act|>"]})
     pairs = [(f"question {number}", "<|act|>" + "yes" * (number % 3)) for number in range(12)]
     return {
+        **PLAIN_FULL,
         "model.path": str(extended),
         "data.train": str(write_dataset(pairs)),
         "data.max_seq_len": 64,

@@ -25,6 +25,7 @@ from raylm.utils.remote_path import parse_path
 from tests import in_process
 from tests.conftest import PAIRS, write_conversations
 from tests.models.test_download import upload
+from tests.settings import PLAIN_FULL
 
 BASE = "s3://data/base"
 RUN = "s3://data/runs/one"
@@ -144,6 +145,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     upload(tiny_model_dir, BASE)
     write_conversations(tmp_path / "rows.json", PAIRS)
     settings = {
+        **PLAIN_FULL,
         "model.path": BASE,
         "data": {"train": "rows.json", "eval_ratio": 0.4, "max_seq_len": 64, "system": "hello"},
         "run": {"dir": "one", "storage_path": "s3://data/runs"},

@@ -22,6 +22,7 @@ from tests import in_process
 from tests.conftest import command_line
 from tests.data.support import chat, user, write_rows
 from tests.integration.window_support import format_rows, read_steps, write_mix
+from tests.settings import PLAIN_FULL
 
 NUM_ROWS = 160
 NUM_STEPS = 40
@@ -31,6 +32,7 @@ NUM_STEPS = 40
 def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
     """A run over four windows and more than one epoch, in which Ray Data tokenizes each window."""
     return {
+        **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
         "data.train": [str(tmp_path / name) for name in write_mix(tmp_path, NUM_ROWS)],
         "data.max_seq_len": 64,

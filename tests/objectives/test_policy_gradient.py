@@ -23,6 +23,7 @@ from raylm.objectives.build import make_objective
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
+from tests.settings import PLAIN_FULL
 
 VOCABULARY = 6
 WIDTH = 5
@@ -162,6 +163,7 @@ def make_round(rewards: list[list[float]], *, truncated: tuple[int, int] = (-1, 
 
 def config_of(name: str, *overrides: str) -> TrainConfig:
     base = {
+        **PLAIN_FULL,
         "model.path": "m",
         "data": {"train": "p", "max_seq_len": 16},
         "training.micro_batch_tokens": 16,

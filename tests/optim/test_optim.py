@@ -35,7 +35,9 @@ def test_adamw_matches_the_algorithm_of_its_paper() -> None:
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_norms_and_biases_do_not_decay(name: str) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.RMSNorm(4), torch.nn.Embedding(5, 4))
-    optimizer = build_optimizer(model.named_parameters(), OptimizerConfig(name=name, weight_decay=0.1), head_dims=[2])
+    optimizer = build_optimizer(
+        model.named_parameters(), OptimizerConfig(learning_rate=2e-5, name=name, weight_decay=0.1), head_dims=[2]
+    )
     decays = {id(p): group["weight_decay"] for group in optimizer.param_groups for p in group["params"]}
     assert sum(len(group["params"]) for group in optimizer.param_groups) == len(list(model.parameters()))
     assert {name: decays[id(p)] for name, p in model.named_parameters()} == {
@@ -58,7 +60,7 @@ def test_two_dimensional_norms_and_biases_do_not_decay(name: str) -> None:
         "lm_head.weight": True,
     }
     named = {name: torch.nn.Parameter(torch.ones(4, 3)) for name in shaped}
-    optimizer = build_optimizer(named.items(), OptimizerConfig(name=name, weight_decay=0.1))
+    optimizer = build_optimizer(named.items(), OptimizerConfig(learning_rate=2e-5, name=name, weight_decay=0.1))
     groups = {id(p): group for group in optimizer.param_groups for p in group["params"]}
     assert {name: groups[id(p)]["weight_decay"] > 0 for name, p in named.items()} == shaped
     hidden = [name for name, p in named.items() if groups[id(p)].get("hidden")]
@@ -75,7 +77,7 @@ def test_embeddings_decay_unless_disabled() -> None:
     others = ("lm_head.weight", "model.layers.0.mlp.up_proj.weight")
     named = {name: torch.nn.Parameter(torch.ones(4, 3)) for name in (*embeddings, *others)}
     for decay in (True, False):
-        section = OptimizerConfig(weight_decay=0.1, decay_embeddings=decay)
+        section = OptimizerConfig(learning_rate=2e-5, weight_decay=0.1, decay_embeddings=decay)
         optimizer = build_optimizer(named.items(), section)
         found = {id(p): group["weight_decay"] for group in optimizer.param_groups for p in group["params"]}
         assert {name for name, p in named.items() if not found[id(p)]} == (set() if decay else set(embeddings))
@@ -94,7 +96,7 @@ def test_learning_rates_can_be_set_by_pattern() -> None:
     }
     assert optimizer.param_groups[0]["lr"] == 1.0
     with pytest.raises(ConfigError, match=r"'lm_hed' matches no trainable parameter"):
-        build_optimizer(model.named_parameters(), OptimizerConfig(learning_rates={"lm_hed": 1e-3}))
+        build_optimizer(model.named_parameters(), OptimizerConfig(learning_rate=2e-5, learning_rates={"lm_hed": 1e-3}))
 
 
 def test_unknown_optimizers_and_options_name_the_nearest() -> None:
@@ -149,7 +151,7 @@ def test_muon_updates_only_matrices_of_decoder_blocks() -> None:
         "model.embed_tokens.weight": torch.nn.Parameter(torch.ones(4, 3)),
         "lm_head.weight": torch.nn.Parameter(torch.ones(4, 3)),
     }
-    optimizer = build_optimizer(named.items(), OptimizerConfig(name="muon", weight_decay=0.1))
+    optimizer = build_optimizer(named.items(), OptimizerConfig(learning_rate=2e-5, name="muon", weight_decay=0.1))
     hidden = {id(p) for group in optimizer.param_groups if group["hidden"] for p in group["params"]}
     assert [name for name, p in named.items() if id(p) in hidden] == [
         "model.layers.0.mlp.up_proj.weight",

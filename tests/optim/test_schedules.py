@@ -46,12 +46,12 @@ def test_wsd_decays_to_its_minimum() -> None:
 @pytest.mark.parametrize("name", ["wsd", "polynomial", "linear", "cosine", "constant"])
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_runs_of_few_steps_have_rates_above_zero(name: str, steps: int) -> None:
-    section = ScheduleConfig(name=name, min_ratio=0.1)  # type: ignore[arg-type]
+    section = ScheduleConfig(name=name, warmup_steps=0, min_ratio=0.1)  # type: ignore[arg-type]
     assert all(0 < compute_learning_rate_factor(section, step, steps) <= 1 for step in range(steps))
 
 
 def test_invalid_warm_ups_are_rejected() -> None:
     with pytest.raises(ValidationError, match="inverse_sqrt needs warmup"):
-        ScheduleConfig(name="inverse_sqrt")
+        ScheduleConfig(name="inverse_sqrt", warmup_steps=0)
     with pytest.raises(ValidationError, match="warmup_ratio can't be combined with warmup_steps"):
         ScheduleConfig(warmup_steps=5, warmup_ratio=0.1)

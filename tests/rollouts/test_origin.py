@@ -21,7 +21,7 @@ def attempt(
     settings = {
         "objective": {"name": "grpo"},
         "optimizer": OptimizerConfig(learning_rate=rate).model_dump(mode="json"),
-        "schedule": ScheduleConfig(name=schedule).model_dump(mode="json"),
+        "schedule": ScheduleConfig(name=schedule, warmup_steps=0).model_dump(mode="json"),
         "rollout": {"steps_per_generation": 2},
     }
     return Attempt(

@@ -9,7 +9,13 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.changes import MAY_CHANGE, list_changes, matches
 from raylm.runs.run_dir import dump_stored_settings
 
-GRPO = {"model.path": "m", "data.train": "rows.jsonl", "objective.name": "grpo", "rollout.rewards": "/a/r.py:f"}
+GRPO = {
+    "training.method": "full",
+    "model.path": "m",
+    "data.train": "rows.jsonl",
+    "objective.name": "grpo",
+    "rollout.rewards": "/a/r.py:f",
+}
 MAPPINGS = (
     "optimizer.learning_rates={a: 1}",
     "rollout={resources: {a: 1}, label_selector: {a: b}}",

@@ -141,7 +141,7 @@ WITHOUT_ROW = {
 }
 """Reason -> settings that look as if they named content, and need no row."""
 SETTINGS: dict[str, dict[str, Any]] = {
-    "train": {"model.path": "model", "data.train": "rows.jsonl"},
+    "train": {"training.method": "full", "model.path": "model", "data.train": "rows.jsonl"},
     "serve": {"model": "model"},
     "generate": {"model": "model", "data": "rows.jsonl", "max_tokens": 4},
     "score": {"model": "second", "data": "rows.jsonl"},

@@ -22,6 +22,7 @@ from raylm.training.result import TrainResult
 from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path
 from tests import in_process
 from tests.conftest import PAIRS, write_conversations
+from tests.settings import PLAIN_FULL
 from tests.training.support import Rows, make_config, run_in_process
 from tests.waiting import wait_until
 
@@ -34,6 +35,7 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
     """Submits a run whose first step is its best. By default, each call has a new machine's empty cache."""
     write_conversations(tmp_path / "rows.json", PAIRS[:4])
     settings = {
+        **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
         "data": {"train": str(tmp_path / "rows.json"), "eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
         "run": {"dir": "one", "storage_path": "s3://data/runs"},

@@ -31,6 +31,7 @@ from raylm.utils.cluster import connect_to_ray
 from tests import in_process
 from tests.ports import free_port
 from tests.serving.servers import KEY, PLAIN
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 from tests.vllm_programs import ALL_INSTRUCTIONS
 
@@ -96,6 +97,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
     data = folder / f"{run}.jsonl"
     data.write_text("".join(json.dumps(chat) + "\n" for chat in chats * 4))
     config = {
+        **PLAIN_FULL,
         "model.path": str(model),
         "data": {"train": str(data), "max_seq_len": 128},
         "run.dir": str(folder / run),

@@ -32,6 +32,7 @@ from raylm.training.launch.export_task import export_trained_model
 from raylm.training.run_length import plan_order
 from raylm.training.worker.main import train_worker
 from tests.given_data import GivenData, build_table
+from tests.settings import PLAIN_FULL
 
 CPU = torch.device("cpu")
 ONE_PASS = "training.micro_batch_tokens=1024"
@@ -103,6 +104,7 @@ class PairRows(Rows):
 def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
     """Returns the configuration of a short run."""
     base = {
+        **PLAIN_FULL,
         "model": {"path": str(model)},
         "data": {"train": "unused.json", "max_seq_len": 64},
         "run": {"dir": str(run_dir)},

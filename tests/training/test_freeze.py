@@ -61,7 +61,9 @@ def test_patterns_match_whole_parts_of_names(tmp_path: Path) -> None:
     structure = build_meta_model(ModelConfig(path=str(build_tiny_model(tmp_path, num_hidden_layers=12))))
     freeze(structure, ["layers.1"])
     assert {name.split(".")[2] for name, p in structure.named_parameters() if not p.requires_grad} == {"1"}
-    optimizer = build_optimizer(structure.named_parameters(), OptimizerConfig(learning_rates={"layers.1": 1e-6}))
+    optimizer = build_optimizer(
+        structure.named_parameters(), OptimizerConfig(learning_rate=2e-5, learning_rates={"layers.1": 1e-6})
+    )
     assert sum(len(group["params"]) for group in optimizer.param_groups if group["lr"] == 1e-6) == 9
 
 

@@ -32,6 +32,7 @@ from raylm.training.start import begin_attempt, check_resume
 from raylm.training.worker.data import WorkerData
 from raylm.utils.locks import work_folder
 from tests.fake_hub import FakeHub
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -60,7 +61,13 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     write_rows(tmp_path / "rows.jsonl", "hello")
     write_rows(tmp_path / "other.jsonl", "world")
     (tmp_path / "rewards.py").write_text("def first(completions): ...\ndef second(completions): ...")
-    base = {"model.path": str(tiny_model_dir), "data.train": "rows.jsonl", "data.max_seq_len": 64, "run.dir": "run"}
+    base = {
+        **PLAIN_FULL,
+        "model.path": str(tiny_model_dir),
+        "data.train": "rows.jsonl",
+        "data.max_seq_len": 64,
+        "run.dir": "run",
+    }
 
     def start(*changes: dict[str, Any]) -> WorkerJob:
         config = load_config(TrainConfig, base)

@@ -4,6 +4,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import PAIRS, WriteDataset
+from tests.settings import PLAIN_FULL
 
 
 @pytest.fixture
@@ -11,6 +12,7 @@ def sweep(tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path) -> 
     """A grid of two learning rates on a tiny model. Trials take four steps, and report after every second one."""
     return {
         "base": {
+            **PLAIN_FULL,
             "model.path": str(tiny_model_dir),
             "data.train": str(write_dataset(PAIRS[6:])),
             "data.eval": str(write_dataset(PAIRS[:6], "e.json")),

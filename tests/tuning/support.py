@@ -16,7 +16,12 @@ from raylm.tuning.trials import Trial, TrialReport, write_trial
 
 RATE = "optimizer.learning_rate"
 SWEEP = {
-    "base": {"model": {"path": "m"}, "data": {"train": "d"}, "checkpoint": {"interval_steps": 1}},
+    "base": {
+        "training.method": "full",
+        "model": {"path": "m"},
+        "data": {"train": "d"},
+        "checkpoint": {"interval_steps": 1},
+    },
     "space": {RATE: {"loguniform": [1e-5, 1e-1]}},
     "budget": {"trials": 30},
 }

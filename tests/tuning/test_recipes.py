@@ -48,6 +48,7 @@ def test_the_optimizer_recipes_cover_all_optimizers_with_their_suggested_ranges(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("raylm.tuning.space._read_width", lambda model, revision: 4096)
     config = load_config(SweepConfig, ROOT / "tune" / name)
     points = TrialConfigs(inline_base(config), Path("sweep")).build_grid()
     points = [point for point in points if point.get("metrics.group") != "lmflow"]

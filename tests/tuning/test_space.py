@@ -2,6 +2,7 @@
 
 import math
 import random
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -64,15 +65,15 @@ def test_suggested_rates_depend_on_the_optimizer() -> None:
         assert [point["optimizer.learning_rate"] for point in points] == list(row.learning_rates)
 
 
-def test_suggested_rates_follow_the_default_of_the_method() -> None:
+def test_suggested_rates_follow_the_auto_rate(tiny_model_dir: Path) -> None:
     space = {
         "optimizer.learning_rate": {"suggested": True, "points": 2},
         "training.method": {"choice": ["full", "lora"]},
     }
     grid = sweep(space, search="grid").space
-    for objective, with_lora in (("sft", [1e-5, 1e-3]), ("dpo", [1e-6, 1e-4])):
-        points = build_grid(grid, {"optimizer.name": "adamw", "objective.name": objective})
-        assert [point["optimizer.learning_rate"] for point in points] == [1e-6, 1e-4, *with_lora]
+    for objective, expected in (("sft", [5e-6, 5e-4, 1e-4, 1e-2]), ("dpo", [5e-7, 5e-5, 1e-5, 1e-3])):
+        base = {"optimizer.name": "adamw", "objective.name": objective, "model.path": str(tiny_model_dir)}
+        assert [point["optimizer.learning_rate"] for point in build_grid(grid, base)] == expected
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,14 @@ from raylm.config.sweep import SweepConfig
 from raylm.errors import ClusterError, ConfigError, DataError, ModelError, RaylmError
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.conftest import PAIRS
+from tests.settings import PLAIN_FULL
 
 
 @pytest.fixture
 def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[str, Any]:
     return {
         "base": {
+            **PLAIN_FULL,
             "model": {"path": str(tiny_model_dir)},
             "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64},
             "training": {"global_batch_size": 4, "max_steps": 4},

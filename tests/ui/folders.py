@@ -17,7 +17,9 @@ def write_run(
     """Writes a run of 100 planned steps that has logged these losses."""
     path.mkdir(parents=True)
     (path / MARKER).touch()
-    config = load_config(TrainConfig, {"model.path": "org/base", "data.train": "rows.jsonl", **settings})
+    config = load_config(
+        TrainConfig, {"training.method": "full", "model.path": "org/base", "data.train": "rows.jsonl", **settings}
+    )
     (path / CONFIG_FILE).write_text(dump_yaml(config))
     events = EventsWriter(path)
     events.write("training", step=0, num_steps=100)

@@ -22,7 +22,7 @@ from tests.e2e.lmflow.shell import COMMANDS
 
 TEXT = PAGE.read_text()
 ROWS = [line for line in TEXT.splitlines() if line.startswith("| ")]
-MODEL = {"model": {"path": "m"}, "data": {"train": "d"}}
+MODEL = {"training.method": "full", "model": {"path": "m"}, "data": {"train": "d"}}
 REWARDS = "rollout.rewards=rewards.py:f"
 NOT_RUN = {
     "git clone, conda create, conda install mpi4py, pip install -e .": "needs a package index; CI starts with it",

@@ -78,7 +78,7 @@ def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     assert "the weights after step 10 of 12" in card.text
 
 
-def test_a_card_names_a_rate_that_is_the_default_of_another_method(tmp_path: Path) -> None:
+def test_a_card_names_the_learning_rate(tmp_path: Path) -> None:
     card = card_of(tmp_path, 7, attempt(0, {"optimizer.learning_rate": 2e-5}))
     assert recipe_of(card).optimizer.learning_rate == 2e-5
 

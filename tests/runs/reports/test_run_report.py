@@ -14,7 +14,6 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
 from raylm.runs.reports.run_report import (
-    _list_changed_settings,
     sum_phase_seconds,
     write_run_report,
 )
@@ -92,7 +91,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     assert rows["a|b<i>.json"] == ["20", "16", "3,000"]
     config = load_config(TrainConfig, finished / "config.yaml")
     assert rows["optimizer.learning_rate"] == ["0.01"]
-    assert config.flatten_changed_settings().keys() <= rows.keys()
+    assert flatten_settings(config, changed=True).keys() <= rows.keys()
     assert dump_yaml(config) in page.text
     metas = {meta.step: meta for meta in map(read_meta, list_checkpoints(finished / "checkpoints"))}
     best = min(metas.values(), key=lambda meta: meta.eval_loss or 9)
@@ -179,22 +178,13 @@ def test_wall_time_leaves_out_the_time_between_sessions() -> None:
     assert sum_phase_seconds(events, steps) == seconds
 
 
-@pytest.mark.parametrize(
-    ("method", "rate", "is_listed"), [("lora", 2e-5, True), ("lora", 2e-4, False), ("full", 2e-5, False)]
-)
-def test_the_rate_is_compared_with_the_default_of_the_method(method: str, rate: float, is_listed: bool) -> None:
-    settings = {"model.path": "m", "data.train": "d", "training.method": method, "optimizer.learning_rate": rate}
-    assert ("optimizer.learning_rate" in _list_changed_settings(load_config(TrainConfig, settings))) == is_listed
-
-
 def test_settings_as_a_list(tmp_path: Path) -> None:
     sources = ["d", {"path": "e", "weight": 2}]
     base = {"model": {"path": "m"}, "data": {"train": sources}, "training": {"method": "lora"}, "lora": {"rank": 16}}
     config = load_config(TrainConfig, base, ["optimizer.learning_rates={head: 0.1}", "data.shuffle=true"])
-    assert config.flatten_changed_settings() == {
+    assert flatten_settings(config, changed=True) == {
         "model.path": "m",
         "data.train": [{"path": "d"}, {"path": "e", "weight": 2.0}],
-        "training.method": "lora",
         "optimizer.learning_rates": {"head": 0.1},
     }
     flat = flatten_settings(config)

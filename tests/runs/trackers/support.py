@@ -16,7 +16,12 @@ SECRET = "0123456789abcdef0123planted-secret-4567abc"
 
 
 def make_run(run_dir: Path, *overrides: str) -> TrainConfig:
-    base = {"model": {"path": "some/model"}, "data": {"train": "d.json"}, "run": {"dir": str(run_dir)}}
+    base = {
+        "training.method": "full",
+        "model": {"path": "some/model"},
+        "data": {"train": "d.json"},
+        "run": {"dir": str(run_dir)},
+    }
     config = load_config(TrainConfig, base, overrides)
     with open_run_dir(config) as run:
         begin_run(config, run)

@@ -54,7 +54,7 @@ def test_the_ends_of_the_range_are_words() -> None:
 
 def _strategy(model_dir: Path, extras: LossConfig | None = None, **options: Any) -> SingleStrategy:
     module = LossModule(load_model(ModelConfig(path=str(model_dir)), CPU), SftObjective(extras)).train()
-    section = OptimizerConfig(name="sophia", options=options)
+    section = OptimizerConfig(learning_rate=2e-5, name="sophia", options=options)
     return SingleStrategy(module, lambda named: build_optimizer(named, section), CPU)
 
 

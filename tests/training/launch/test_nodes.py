@@ -20,7 +20,14 @@ from raylm.utils.placement import NODE_GROUP, Node
 
 def _config(**cluster: object) -> TrainConfig:
     return load_config(
-        TrainConfig, {"model.path": "m", "data.train": "d", "training.global_batch_size": 12, "cluster": cluster}
+        TrainConfig,
+        {
+            "training.method": "full",
+            "model.path": "m",
+            "data.train": "d",
+            "training.global_batch_size": 12,
+            "cluster": cluster,
+        },
     )
 
 
@@ -88,7 +95,13 @@ def _online(workers: int, engines: int, ranks: int = 1, reward_gpus: float = 0) 
         "num_engines": engines,
         "engine": {"tensor_parallel_size": ranks},
     }
-    settings = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollout": rollout}
+    settings = {
+        "training.method": "full",
+        "model.path": "m",
+        "data.train": "d",
+        "objective.name": "grpo",
+        "rollout": rollout,
+    }
     return load_config(TrainConfig, {**settings, "training.global_batch_size": workers, "cluster.num_workers": workers})
 
 

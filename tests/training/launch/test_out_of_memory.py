@@ -24,7 +24,11 @@ KILLED = (
 
 
 def _config(*overrides: str) -> TrainConfig:
-    return load_config(TrainConfig, {"model.path": "m", "data.train": "d", "data.max_seq_len": 4096}, overrides)
+    return load_config(
+        TrainConfig,
+        {"training.method": "full", "model.path": "m", "data.train": "d", "data.max_seq_len": 4096},
+        overrides,
+    )
 
 
 def test_the_message_of_torchs_cuda_allocator() -> None:

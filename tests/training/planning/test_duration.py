@@ -12,6 +12,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.training.planning.duration import count_attention_flops, count_extra_flops, estimate_duration
 from raylm.training.planning.meta_module import build_meta_module
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model
 
 
@@ -23,7 +24,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_without_a_measurement_the_plan_shows_a_range_and_how_to_measure(model: Path, tmp_path: Path) -> None:
     data = tmp_path / "rows.jsonl"
     data.write_text('{"text": "Hello, world."}')
-    settings = {"model.path": str(model), "data.train": str(data), "run.dir": str(tmp_path / "run")}
+    settings = {**PLAIN_FULL, "model.path": str(model), "data.train": str(data), "run.dir": str(tmp_path / "run")}
     plan = raylm.plan(settings, ["data.max_seq_len=256"])
     assert 0 < plan.duration.min_s < plan.duration.max_s
     assert f"assumes {plan.duration.assumption}" in str(plan)
@@ -53,7 +54,7 @@ def test_attention_costs_the_keys_that_computed_tokens_see(kind: str, max_keys: 
 
 @pytest.mark.parametrize(("setting", "factor"), [("true", 4 / 3), ("2", 7 / 6)])
 def test_checkpointed_blocks_repeat_their_forward_pass(model: Path, setting: str, factor: float) -> None:
-    settings = {"model.path": str(model), "data.train": "unused.json", "training.method": "full"}
+    settings = {**PLAIN_FULL, "model.path": str(model), "data.train": "unused.json", "training.method": "full"}
     config = load_config(TrainConfig, settings, [f"training.gradient_checkpointing={setting}"])
     module, _ = build_meta_module(config, "fp32")
     lengths = np.array([100])

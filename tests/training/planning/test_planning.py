@@ -32,6 +32,7 @@ from raylm.training.strategies.single import SingleStrategy
 from tests import in_process
 from tests.conftest import PAIRS
 from tests.gentle import build_bf16_model
+from tests.settings import PLAIN_FULL
 from tests.tiny import build_tiny_model, build_tokenizer
 from tests.training.support import load_module, make_config
 
@@ -57,6 +58,7 @@ def make_plan(one_block: Path, write_dataset: Any, tmp_path: Path) -> Any:
 
     def make(*overrides: str, **options: Any) -> Plan:
         base = {
+            **PLAIN_FULL,
             "model": {"path": str(one_block)},
             "data": {"train": str(data), "max_seq_len": 256, "loss_on": "all", "cache": False},
             "run": {"dir": str(tmp_path / "run")},
@@ -89,7 +91,7 @@ def large_micro_batch(tmp_path: Path) -> list[str]:
 def _steps(model: Path, overrides: list[str], accumulation: int) -> tuple[int, int]:
     """Bytes of weights, gradients and optimizer state, counted over the tensors, and the most that was allocated beside
     the weights, by torch's own account of allocations."""
-    config = load_config(TrainConfig, {"model.path": str(model), "data.train": "unused.json"}, overrides)
+    config = load_config(TrainConfig, {**PLAIN_FULL, "model.path": str(model), "data.train": "unused.json"}, overrides)
     module = LossModule(prepare_model(load_model(config.model, CPU), config))
     module.train()
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, config.optimizer), CPU)
@@ -251,6 +253,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert not (tmp_path / "run").exists()
     result = in_process.train(
         {
+            **PLAIN_FULL,
             "model.path": plan.model,
             "data": {"train": str(tmp_path / "data.json"), "loss_on": "all", "cache": str(tmp_path / "cache")},
             "run.dir": str(tmp_path / "real"),

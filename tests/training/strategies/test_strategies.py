@@ -370,7 +370,7 @@ def _stepped(model_dir: str, kind: Any, section: Any) -> Any:
 
     device = torch.device("cpu")
     module = LossModule(load_model(ModelConfig(path=model_dir), device))
-    strategy = kind(module, lambda named: build_optimizer(named, OptimizerConfig()), device, section)
+    strategy = kind(module, lambda named: build_optimizer(named, OptimizerConfig(learning_rate=2e-5)), device, section)
     batch = collate([np.arange(9, dtype=np.int32)], [np.ones(9, bool)])
     train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=1)
     return strategy

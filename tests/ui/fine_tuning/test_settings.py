@@ -61,7 +61,7 @@ def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
     assert [settings[key] for key in ("objective.name", "objective.beta", "optimizer.learning_rate")] == [
         "dpo",
         0.3,
-        6e-5,
+        3e-4,
     ]
     first, second = (chat["messages"] for chat in make_chats(2))
     (row,) = check(api, [{"messages": [first[0], {**first[1], "weight": 0}, *second]}]).rows.preview

@@ -103,7 +103,7 @@ def test_a_comparison_has_the_settings_that_differ(client: TestClient, folder: P
 
 
 def test_lora_settings_are_only_compared_between_lora_runs(client: TestClient, folder: Path) -> None:
-    write_run(folder / "full", [1], {"training.method": "full", "data.shuffle": False})
+    write_run(folder / "full", [1], {"training.method": "full", "optimizer.learning_rate": 2e-5, "data.shuffle": False})
     write_run(folder / "lora", [1], {"training.method": "lora"})
     write_run(folder / "dora", [1], {"training.method": "lora", "lora.use_dora": True})
     settings = list(show(client, "compare", run=["full", "lora", "dora"]).rows())[3:]

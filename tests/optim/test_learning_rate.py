@@ -1,0 +1,39 @@
+"""The rule behind `optimizer.learning_rate=auto`."""
+
+import pytest
+
+from raylm.optim.learning_rate import choose_learning_rate
+
+
+@pytest.mark.parametrize(
+    ("method", "objective", "optimizer", "width", "expected"),
+    [
+        ("lora", "sft", "adamw", 576, 1e-3),
+        ("qlora", "raft", "adamw", 2048, 4e-4),
+        ("lisa", "sft", "adamw", 576, 2.5e-4),
+        ("lora", "kto", "adamw", 576, 1e-4),
+        ("trainable_tokens", "sft", "adamw", 576, 1e-3),
+        ("full", "sft", "adafactor", None, 1e-3),
+    ],
+)
+def test_the_rule(method: str, objective: str, optimizer: str, width: int | None, expected: float) -> None:
+    assert choose_learning_rate(method, objective, optimizer, width) == expected
+
+
+@pytest.mark.parametrize(
+    ("method", "objective", "width", "published"),
+    [
+        ("lora", "sft", 4096, 2e-4),
+        ("lora", "sft", 8192, 3e-4),
+        ("full", "sft", 4096, 5e-6),
+        ("full", "sft", 8192, 2e-6),
+        ("lisa", "sft", 4096, 2e-5),
+        ("full", "dpo", 4096, 5e-7),
+        ("full", "dpo", 8192, 2e-7),
+        ("full", "grpo", 4096, 1e-6),
+        ("lora", "dpo", 4096, 1e-5),
+        ("full", "reward", 4096, 3e-6),
+    ],
+)
+def test_large_models_stay_near_published_recipes(method: str, objective: str, width: int, published: float) -> None:
+    assert 0.33 < choose_learning_rate(method, objective, "adamw", width) / published <= 3

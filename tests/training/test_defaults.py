@@ -1,0 +1,67 @@
+"""Runs that set little more than a model and a dataset."""
+
+from pathlib import Path
+
+import pytest
+
+from raylm.config.load import dump_yaml, load_config
+from raylm.config.train import TrainConfig
+from raylm.optim.schedules import count_warmup_steps
+from raylm.training.resolve import resolve
+from tests.training.support import Rows, make_attempt, make_config, run_in_process
+
+DATA = Path(__file__).parents[2] / "examples/data/identity.json"
+
+
+def load(model: Path, folder: Path, *overrides: str) -> TrainConfig:
+    settings = {"model.path": str(model), "data.train": str(DATA), "run.dir": str(folder / "run")}
+    return load_config(TrainConfig, settings, overrides)
+
+
+def test_the_chosen_rate_is_stored_and_reloads(tiny_model_dir: Path, tmp_path: Path) -> None:
+    resolved = resolve(load(tiny_model_dir, tmp_path))
+    assert resolved.has_auto_rate
+    (tmp_path / "config.yaml").write_text(dump_yaml(resolved.config))
+    stored = load_config(TrainConfig, tmp_path / "config.yaml")
+    assert (stored.training.method, stored.optimizer.learning_rate) == ("lora", 1e-3)
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"), [("name=cosine", 5), ("warmup_steps=2", 2), ("warmup_steps=0", 0), ("warmup_ratio=0", 0)]
+)
+def test_an_explicit_warmup_wins_even_over_stored_settings(setting: str, expected: int, tmp_path: Path) -> None:
+    (tmp_path / "config.yaml").write_text(dump_yaml(load(Path("m"), tmp_path)))
+    config = load_config(TrainConfig, tmp_path / "config.yaml", [f"schedule.{setting}"])
+    assert count_warmup_steps(config.schedule, 100) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("", [0, 2, 4, 6, 8, 10]),
+        ("training.max_steps=4 training.eval_interval_steps=3", [0, 3, 4]),
+        ("training.max_steps=4 training.evals_per_epoch=null training.eval_on_start=false", [4]),
+        ("training.max_steps=21", [0, 3, 6, 9, 12, 15, 18, 21]),
+    ],
+)
+def test_a_validation_set_is_evaluated_first_and_after_each_epoch(
+    settings: str, expected: list[int], tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    config = load(tiny_model_dir, tmp_path, "data.eval_ratio=0.1", "export.enabled=false", *settings.split())
+    rows = Rows(2)
+    lines = run_in_process(resolve(config).config, rows, evaluation=lambda: [rows.batch(range(2))])
+    assert [line["step"] for line in lines if "eval/loss" in line] == expected
+
+
+def test_a_resumed_run_keeps_its_rate(tiny_model_dir: Path, tmp_path: Path) -> None:
+    run_dir = tmp_path / "run"
+    first = ("training.method=lora", "training.max_steps=1", "optimizer.learning_rate=2e-5")
+    config = make_config(tiny_model_dir, run_dir, *first)
+    run_in_process(config, Rows(4), attempts=(make_attempt(config),))
+
+    def resolve_rate(*overrides: str) -> float:
+        return resolve(load(tiny_model_dir, tmp_path, *overrides)).config.optimizer.learning_rate
+
+    assert resolve_rate("training.resume=auto") == 2e-5
+    assert resolve_rate("training.resume=auto", "optimizer.learning_rate=2e-4") == 2e-4
+    assert resolve_rate("run.overwrite=true") == 1e-3
