@@ -43,9 +43,7 @@ def train() -> None:
         config = {
             "model": {"path": BASE},
             "data": {"train": dataset},
-            "training": {"num_epochs": 1, "global_batch_size": 9},
-            "optimizer": {"learning_rate": 1e-4},
-            "schedule": {"name": "linear", "warmup_steps": 2},
+            "training": {"num_epochs": 1, "global_batch_size": 9},  # far fewer steps than the default, to save time
             "run": {"dir": RUN_DIR, "overwrite": True},
         }
         result = raylm.train(config)

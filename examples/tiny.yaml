@@ -9,9 +9,7 @@ run:
   dir: runs/tiny
 training:
   method: lora
-  global_batch_size: 5
+  global_batch_size: 5  # keeps this demo short
   max_steps: 4
 lora:
   rank: 8
-optimizer:
-  learning_rate: 1.0e-3

@@ -17,8 +17,5 @@ training:
   method: lora
   num_epochs: 4
   max_steps: 20
-  global_batch_size: 8 # prompts per step
-optimizer:
-  learning_rate: 1.0e-4
 schedule:
   name: constant

@@ -19,9 +19,8 @@ run:
 training:
   method: lora
   max_steps: 5
-  global_batch_size: 4 # prompts per step
+  global_batch_size: 4 # prompts per step; keeps this demo short
 optimizer:
-  learning_rate: 5.0e-4
   options: { betas: [0.9, 0.99] }
 schedule:
   name: constant

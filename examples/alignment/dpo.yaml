@@ -15,10 +15,5 @@ run:
 training:
   method: lora
   num_epochs: 1
-  global_batch_size: 4 # pairs per step
+  global_batch_size: 4 # pairs per step; keeps this demo short
   eval_interval_steps: 10
-optimizer:
-  learning_rate: 2.0e-4
-schedule:
-  name: linear
-  warmup_steps: 2

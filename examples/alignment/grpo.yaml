@@ -18,9 +18,7 @@ training:
   method: lora
   num_epochs: 3
   max_steps: 30
-  global_batch_size: 8 # prompts per step
 optimizer:
-  learning_rate: 1.0e-4
   options: { betas: [0.9, 0.99] }
 schedule:
   name: constant

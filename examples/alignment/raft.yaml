@@ -20,9 +20,6 @@ training:
   method: lora
   num_epochs: 2
   max_steps: 18
-  global_batch_size: 8 # prompts per step
   eval_interval_steps: 6
-optimizer:
-  learning_rate: 2.0e-4
 schedule:
   name: constant

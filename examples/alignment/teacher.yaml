@@ -10,8 +10,4 @@ run:
 training:
   method: lora
   num_epochs: 2
-  global_batch_size: 8
-optimizer:
-  learning_rate: 5.0e-4
-schedule:
-  name: linear
+  global_batch_size: 8  # keeps this demo short

@@ -21,8 +21,6 @@ training:
   method: lora
   num_epochs: 2
   max_steps: 10
-  global_batch_size: 4 # prompts per step
-optimizer:
-  learning_rate: 2.0e-4
+  global_batch_size: 4 # prompts per step; keeps this demo short
 schedule:
   name: constant

@@ -11,10 +11,4 @@ run:
 training:
   method: full
   num_epochs: 2
-  global_batch_size: 20
-optimizer:
-  learning_rate: 2.0e-5  # a tenth of a typical LoRA rate, because every weight is updated
-  max_grad_norm: 1.0
-schedule:
-  name: cosine
-  warmup_steps: 2
+  global_batch_size: 20  # keeps this demo short

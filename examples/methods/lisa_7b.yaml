@@ -22,4 +22,6 @@ lisa:
   num_active_layers: 1
   interval_steps: 20
 optimizer:
-  learning_rate: 1.0e-5
+  learning_rate: 1.0e-5  # as in LMFlow's script
+schedule:
+  warmup_steps: 0

@@ -11,13 +11,8 @@ run:
 training:
   method: lora
   num_epochs: 2
-  global_batch_size: 20
+  global_batch_size: 20  # keeps this demo short
 lora:
   rank: 16
   alpha: 32  # the update is scaled by alpha / rank
   dropout: 0.05
-optimizer:
-  learning_rate: 2.0e-4
-schedule:
-  name: cosine
-  warmup_steps: 2

@@ -12,9 +12,4 @@ run:
 training:
   method: trainable_tokens
   num_epochs: 2
-  global_batch_size: 20
-optimizer:
-  learning_rate: 1.0e-3  # a high rate is fine for a few freshly initialized embeddings
-schedule:
-  name: cosine
-  warmup_steps: 2
+  global_batch_size: 20  # keeps this demo short

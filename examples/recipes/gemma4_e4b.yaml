@@ -20,8 +20,3 @@ training:
 lora:
   rank: 16
   alpha: 32
-optimizer:
-  learning_rate: 2.0e-4
-schedule:
-  name: cosine
-  warmup_ratio: 0.05

@@ -25,8 +25,3 @@ lora:
   rank: 16
   alpha: 32
   # expert_rank: auto  # also trains the experts, but needs more memory (docs/models.md)
-optimizer:
-  learning_rate: 2.0e-4
-schedule:
-  name: cosine
-  warmup_ratio: 0.05

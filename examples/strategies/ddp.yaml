@@ -12,11 +12,6 @@ training:
   method: full
   strategy: ddp
   num_epochs: 2
-  global_batch_size: 20  # across all workers, so the worker count doesn't affect the loss curve
+  global_batch_size: 20  # across all workers; keeps this demo short
 cluster:
   num_workers: 2
-optimizer:
-  learning_rate: 2.0e-5
-schedule:
-  name: cosine
-  warmup_steps: 2

@@ -12,14 +12,9 @@ training:
   method: full
   strategy: fsdp
   num_epochs: 2
-  global_batch_size: 20
+  global_batch_size: 20  # keeps this demo short
   gradient_checkpointing: true  # saves most activation memory, but steps take about a third longer
 fsdp:
   reshard_after_forward: true  # false keeps gathered weights for the backward pass: less traffic, more memory
 cluster:
   num_workers: 2
-optimizer:
-  learning_rate: 2.0e-5
-schedule:
-  name: cosine
-  warmup_steps: 2

@@ -12,7 +12,7 @@ training:
   method: full
   strategy: deepspeed
   num_epochs: 2
-  global_batch_size: 40
+  global_batch_size: 40  # keeps this demo short
   gradient_checkpointing: true
 deepspeed:
   stage: 3
@@ -20,8 +20,3 @@ deepspeed:
   offload_param: true
 cluster:
   num_workers: 2
-optimizer:
-  learning_rate: 2.0e-5
-schedule:
-  name: cosine
-  warmup_steps: 2

@@ -11,14 +11,9 @@ training:
   method: full
   strategy: deepspeed
   num_epochs: 2
-  global_batch_size: 20
+  global_batch_size: 20  # keeps this demo short
   gradient_checkpointing: true
 deepspeed:
   stage: 3
 cluster:
   num_workers: 2
-optimizer:
-  learning_rate: 2.0e-5
-schedule:
-  name: cosine
-  warmup_steps: 2
