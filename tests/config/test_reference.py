@@ -53,7 +53,7 @@ def test_every_setting_has_a_description() -> None:
 
 def test_a_setting_is_explained() -> None:
     assert explain_setting("optimizer.learning_rate").startswith(
-        "optimizer.learning_rate (raylm train): number or `auto`, default auto"
+        'optimizer.learning_rate (raylm train): number or `auto`, default "auto"'
     )
     assert explain_setting("learning_rate").startswith("optimizer.learning_rate (raylm train)")
     assert "fsdp.shard_size" in explain_setting("fsdp")
