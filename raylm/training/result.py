@@ -18,6 +18,7 @@ from raylm.runs.metrics import (
     read_metrics,
     read_metrics_dataframe,
 )
+from raylm.runs.reports.outcome import describe_outcome
 from raylm.runs.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.run_dir import SUMMARY_FILE, RunDir
 from raylm.training.job import WorkerResult
@@ -68,6 +69,8 @@ class TrainResult(ReadableResult):
     """Step of the exported model: the last step, or the best by `checkpoint.metric`."""
     kept_ratio: float | None = None
     """Fraction of the fine-tuning update preserved in the export, from 0 to 1. None if unknown."""
+    outcome: dict[str, str] = field(default_factory=dict)
+    """How the `loss`, `margin` or `reward` changed up to the exported step, as text, and a `note` if it looks wrong."""
 
     @property
     def metrics_dataframe(self) -> "pd.DataFrame":
@@ -82,10 +85,7 @@ class TrainResult(ReadableResult):
             change = changes.get(self.stopped, " and different training.callbacks")
             advice = f"Continue with training.resume=auto{change}."
             rows.append(("stopped", f"after step {self.steps}: {self.stopped}. {advice}"))
-        labels = {"training loss": "train/loss", "validation loss": "eval/loss"}
-        if "train/reward" in self.metrics:  # the loss of a policy gradient says nothing
-            labels = {"reward": "train/reward", "validation": "eval/reward"}
-        rows += [(label, f"{self.metrics[key]:.4g}") for label, key in labels.items() if key in self.metrics]
+        rows += self.outcome.items()
         if rejected := self.data["rejected"]:
             reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
             file = f"{format_path(self.run_dir)}/rejected.jsonl"
@@ -150,6 +150,9 @@ def _read_result(run: RunDir) -> TrainResult:
     export = _find_model(run, run.export.name) if end["model"] else None
     adapter = _find_model(run, run.adapter.name) if end["model"] else None
     probe = parse_probe((export / PROBE_FILE).read_bytes()) if export else None
+    lines = read_metrics(run.path)
+    exported_step = probe.step if probe else None
+    is_complete = end.get("reason") not in (REQUESTED, TIME_LIMIT)
     return TrainResult(
         run_dir=to_location(run.store),
         export_dir=to_location(export) if export else None,
@@ -158,8 +161,9 @@ def _read_result(run: RunDir) -> TrainResult:
         stopped=end.get("reason"),
         metrics=read_latest_metrics(run.path),
         data=json.loads((run.path / SUMMARY_FILE).read_text()),
-        seconds=sum_phase_seconds(read_events(run.path), read_metrics(run.path)),
+        seconds=sum_phase_seconds(read_events(run.path), lines),
         report=to_location(run.store / _REPORT_FILE),
-        exported_step=probe.step if probe else None,
+        exported_step=exported_step,
         kept_ratio=probe.kept_ratio if probe else None,
+        outcome=describe_outcome(lines, exported_step or end["steps"], is_complete=is_complete),
     )

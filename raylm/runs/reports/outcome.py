@@ -1,0 +1,146 @@
+"""Describes what a run changed, for its closing summary.
+
+It's all read from metrics.jsonl, so a resumed run's summary covers its earlier attempts too. The thresholds only choose
+a sentence. For a significance test, there's `raylm evaluate`.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raylm.runs.metrics import JsonLine
+
+_METRICS = {"loss": "loss", "margin": "rewards/margins", "reward": "reward"}
+_SMALL_CHANGE_RATIO = 0.02
+_REBOUND_RATIO = 0.05
+_MIN_REBOUND = 0.01
+"""A loss near zero can double without meaning anything."""
+_MAX_TIED_RATIO = 0.9
+_MIN_AVERAGED_STEPS = 5
+_MIN_TREND_STEPS = 50
+"""In a shorter run, a worse training metric may only mean that the last batches were harder."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A metric early and late in a run.
+
+    source: what the two values were measured on.
+    is_noisy: whether they come from just a few training batches.
+    """
+
+    before: float
+    after: float
+    source: str
+    is_noisy: bool = False
+
+
+def describe_outcome(lines: Sequence[JsonLine], step: int, *, is_complete: bool = True) -> dict[str, str]:
+    """Returns a line of text for each of the run's `loss`, `margin` and `reward`, and a `note` if they look wrong.
+
+    Args:
+        lines: The lines of metrics.jsonl.
+        step: The exported step, or else the last one. Later steps aren't part of the model, so they're left out.
+        is_complete: False for an interrupted run, which is too early to judge.
+    """
+    lines = [line for line in lines if line["step"] <= step]
+    goal = "loss"
+    if _select(lines, "train/reward"):
+        ignored = {"eval/loss"}  # online, it's just the negated reward
+        if not _select(lines, "train/teacher_agrees"):  # distillation only monitors its rewards
+            goal = "reward"
+            ignored.add("train/loss")  # the rollouts keep changing, so it doesn't show progress
+        lines = [{name: value for name, value in line.items() if name not in ignored} for line in lines]
+    outcome = {label: _describe_metric(lines, metric) for label, metric in _METRICS.items()}
+    if is_complete:
+        problem = _describe_ties(lines) if goal == "reward" else _describe_rebound(lines)
+        outcome["note"] = problem or _describe_lack_of_progress(lines, goal)
+    return {label: text for label, text in outcome.items() if text}
+
+
+def _describe_metric(lines: Sequence[JsonLine], metric: str) -> str:
+    validation = _select(lines, f"eval/{metric}")
+    training = _select(lines, f"train/{metric}")
+    validation_change = _compare_validation(validation)
+    parts = []
+    if change := validation_change or _compare_training(training):
+        parts.append(f"{change.before:.4g} → {change.after:.4g} ({change.source})")
+    elif training:
+        parts.append(_describe_latest(training, "training"))
+    if validation and not validation_change:
+        parts.append(_describe_latest(validation, "validation"))
+    return "; ".join(parts)
+
+
+def _describe_latest(values: dict[int, float], source: str) -> str:
+    step = max(values)
+    return f"{values[step]:.4g} ({source}, step {step})"
+
+
+def _compare_validation(values: dict[int, float]) -> _Change | None:
+    """Returns None without a value from before training: most of the change usually precedes the next evaluation."""
+    if 0 not in values or len(values) == 1:
+        return None
+    step = max(values)
+    return _Change(values[0], values[step], f"validation, steps 0 and {step}")
+
+
+def _compare_training(values: dict[int, float]) -> _Change | None:
+    """Compares the means over the first and last tenth of the logged steps, or up to half of them in a short run."""
+    steps = sorted(values)
+    count = min(len(steps) // 2, max(_MIN_AVERAGED_STEPS, len(steps) // 10))
+    if not count:
+        return None
+    first = steps[:count]
+    last = steps[-count:]
+    source = f"training, means over steps {first[0]}-{first[-1]} and {last[0]}-{last[-1]}"
+    if count == 1:
+        source = f"training, steps {first[0]} and {last[0]}"
+    return _Change(
+        before=sum(values[step] for step in first) / count,
+        after=sum(values[step] for step in last) / count,
+        source=source,
+        is_noisy=len(steps) < _MIN_TREND_STEPS,
+    )
+
+
+def _describe_ties(lines: Sequence[JsonLine]) -> str:
+    ratios = _select(lines, "train/frac_reward_zero_std")
+    tied_ratio = sum(ratios.values()) / max(1, len(ratios))
+    if tied_ratio < _MAX_TIED_RATIO:
+        return ""
+    return (
+        f"In {tied_ratio:.0%} of the groups, all rollouts got the same reward, which teaches nothing: try a reward "
+        "with partial credit, or prompts that the model solves only some of the time."
+    )
+
+
+def _describe_rebound(lines: Sequence[JsonLine]) -> str:
+    losses = _select(lines, "eval/loss")
+    best_step = min(losses, key=losses.__getitem__, default=0)
+    if not best_step:
+        return ""
+    lowest = losses[best_step]
+    if losses[max(losses)] - lowest > max(_MIN_REBOUND, _REBOUND_RATIO * lowest):
+        return (
+            f"The validation loss rose again after reaching {lowest:.4g} at step {best_step}, a sign of overfitting: "
+            "try fewer epochs or more data."
+        )
+    return ""
+
+
+def _describe_lack_of_progress(lines: Sequence[JsonLine], goal: str) -> str:
+    change = _compare_validation(_select(lines, f"eval/{goal}")) or _compare_training(_select(lines, f"train/{goal}"))
+    if change is None:
+        return ""
+    if math.isclose(change.before, change.after, rel_tol=_SMALL_CHANGE_RATIO):
+        return f"The {goal} hardly moved: try more steps or a higher optimizer.learning_rate."
+    is_worse = change.after < change.before if goal == "reward" else change.after > change.before
+    if is_worse and not change.is_noisy:
+        return f"The {goal} got worse: try a lower optimizer.learning_rate."
+    return ""
+
+
+def _select(lines: Sequence[JsonLine], name: str) -> dict[int, float]:
+    """Returns a metric's value at each step that logged it."""
+    return {line["step"]: line[name] for line in lines if name in line}
