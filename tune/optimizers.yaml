@@ -6,7 +6,6 @@ base:
   model: {path: openai-community/gpt2}
   data:
     train: hf://tatsu-lab/alpaca
-    template: disable  # GPT-2 has no chat template: questions and answers are concatenated
     max_seq_len: 512
     sample: 0.1  # a random tenth of the rows, chosen by data.split_seed
   training:

@@ -7,7 +7,7 @@ base:
     train: hf://tatsu-lab/alpaca
     max_rows: 1000
     eval_ratio: 0.015
-    template: llama2  # as in LMFlow's script, since GPT-2 has no chat template
+    template: llama2  # to reproduce LMFlow's script
     max_seq_len: 256
     truncation: keep_start
   training: {method: full, max_steps: 20, global_batch_size: 1, precision: fp32}

@@ -165,8 +165,8 @@ class DataConfig(BaseConfig):
     """Seed that picks the rows for `data.sample`, `data.train_ratio` and each window. It's separate from `run.seed`, so
     runs with different seeds see the same rows."""
     template: str = "auto"
-    """Chat template: `auto` (the tokenizer's own), a preset (`raylm data templates` lists them), a YAML file,
-    or one line with {input_text}."""
+    """Chat template: `auto` (the tokenizer's own, or a plain-text one if it has none), a preset (`raylm data templates`
+    lists them), a YAML file, or one line with {input_text}."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row. They
     become the exported template's defaults, so servers use them too."""

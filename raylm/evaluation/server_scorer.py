@@ -164,7 +164,7 @@ class ServerScorer(LoglikelihoodScorer):
         options = dict(self._config.chat_template_kwargs)
         options.pop("strftime_now", None)  # the server has its own clock
         render = build_prompt_renderer(self._tokenizer, options)
-        if render is None:  # each conversation is then rejected with the reason
+        if render is None:  # conversations get the fallback template, which the server doesn't need
             return
         messages = build_messages(_TRIAL_CHAT, self._config.system)
         body = {"model": self._model.name, "messages": messages, "chat_template_kwargs": options}

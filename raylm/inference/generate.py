@@ -23,7 +23,13 @@ from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import RawRow
 from raylm.data.sources.resolve import SourceFile, list_files
 from raylm.data.templates.presets import read_template
-from raylm.data.templates.resolve import AUTO, PLAIN, warn_about_unknown_variables
+from raylm.data.templates.resolve import (
+    AUTO,
+    PLAIN,
+    load_chat_template,
+    log_fallback_template,
+    warn_about_unknown_variables,
+)
 from raylm.engines.defaults import log_context_length
 from raylm.engines.precision import find_probe, warn_if_adapter_is_lost, warn_if_change_is_lost
 from raylm.engines.vllm_engine import RESERVED, check_hub_weights, make_engine_environment
@@ -165,14 +171,12 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
 
 
 def _check_template(config: GenerateConfig, folder: str) -> None:
-    """Raises DataError for an unknown template, and ModelError if the model's own is needed but missing."""
+    """Raises DataError for an unknown template, and ModelError if the model has no template and no end token."""
     tokenizer = load_tokenizer(folder)
     if config.template == AUTO and not tokenizer.chat_template:
-        raise ModelError(
-            config.model,
-            "its tokenizer has no chat template.",
-            "Use a chat model, set a template, or continue plain text with template=none.",
-        )
+        load_chat_template(AUTO, tokenizer, config.model)
+        log_fallback_template(config.model)
+        logger.info("to continue plain text instead, set template=none")
     if config.template not in (AUTO, PLAIN):
         read_template(config.template)
     warn_about_unknown_variables(config.template, tokenizer, config.model, config.chat_template_kwargs)

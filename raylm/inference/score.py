@@ -165,7 +165,9 @@ class ScoreStage:
         )
         self._files = files
         self._role_map = config.role_map
-        self._row_tokenizer = build_row_tokenizer(files, data_config, source, tokenizer, text_only=True)
+        self._row_tokenizer = build_row_tokenizer(
+            files, data_config, source, tokenizer, text_only=True, allow_fallback=False
+        )
         self._encoder = BoundedEncoder(tokenizer, max_seq_len)
         use = make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=True)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))

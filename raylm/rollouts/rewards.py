@@ -235,9 +235,9 @@ class ModelScorer:
         use = make_reward_model_use(config)
         source = locate_tokenizer(use.config)
         tokenizer = source.load()
-        self._rows = build_row_tokenizer(
-            [SourceFile(path)], DataConfig(train=(SourceConfig(path=path),)), source, tokenizer, text_only=True
-        )
+        data = DataConfig(train=(SourceConfig(path=path),))
+        files = [SourceFile(path)]
+        self._rows = build_row_tokenizer(files, data, source, tokenizer, text_only=True, allow_fallback=False)
         self._model = RewardModel(use, torch.device("cuda" if use_gpu else "cpu"))
         self._encoder = BoundedEncoder(tokenizer, self._model.max_seq_len)
         self._markers = markers

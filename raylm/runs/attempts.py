@@ -65,6 +65,8 @@ class Attempt:
     """Training files in the order of their numbers -> version. Empty in a checkpoint, as there can be thousands."""
     score_name: str = ""
     """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
+    uses_fallback_template: bool = False
+    """Whether it trains a model without a chat template on conversations, so that the export needs the fallback."""
     origin: str | None = None
     """The checkpoint of another run that it starts from."""
     time: float = 0.0

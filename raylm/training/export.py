@@ -71,11 +71,12 @@ _NUM_ROUNDS = 7
 
 
 def prepare_export_tokenizer(
-    config: TrainConfig, tokenizer: "PreTrainedTokenizerBase | None" = None
+    config: TrainConfig, tokenizer: "PreTrainedTokenizerBase | None" = None, *, uses_fallback: bool = False
 ) -> "tuple[PreTrainedTokenizerBase, list[str]]":
     """Returns the tokenizer with the training chat template, and the control tokens that end assistant turns.
 
     tokenizer: the tokenizer of the model, if it is already loaded. Its chat template is replaced.
+    uses_fallback: see `Attempt.uses_fallback_template`.
     """
     model_config = config.model
     tokenizer = tokenizer or load_tokenizer(
@@ -84,7 +85,8 @@ def prepare_export_tokenizer(
         trust_remote_code=model_config.trust_remote_code,
     )
     data = config.data
-    if data.template != AUTO or data.chat_template_kwargs or (data.system and tokenizer.chat_template):
+    has_new_defaults = tokenizer.chat_template and (data.chat_template_kwargs or data.system)
+    if data.template != AUTO or uses_fallback or has_new_defaults:
         template = load_chat_template(data.template, tokenizer, model_config.path, data.chat_template_kwargs)
         tokenizer.chat_template = template.export(data.system)
     return tokenizer, find_end_tokens(tokenizer, model_config.path)
@@ -214,7 +216,8 @@ def _export_model(
     config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State
 ) -> ExportResult:
     """Writes a model, and its adapter if the method has one. state: has weights that replace the model's."""
-    tokenizer, end_tokens = prepare_export_tokenizer(config)
+    uses_fallback = any(attempt.uses_fallback_template for attempt in meta.attempts)
+    tokenizer, end_tokens = prepare_export_tokenizer(config, uses_fallback=uses_fallback)
     base = None
     with warn_if_unreadable("the exported model"):
         _check_disk_space(config, run, model)

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from raylm.config.data import DataConfig
 from raylm.data.sources.resolve import name_files
+from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
 from raylm.rollouts.origin import check_replayed_run, set_stale_rollouts_aside
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt, describe_changes, read_attempts
@@ -84,6 +85,8 @@ def begin_attempt(
     attempt = _describe_attempt(resolved, point, data, number=len(earlier))
     _check_unchanged(resolved, run, point, attempt.fingerprint, data)
     job = replace(_make_job(resolved, run, point, data, attempt), resources=resources)
+    if attempt.uses_fallback_template:
+        log_fallback_template(hide_secrets(config.model.path))
     _log_resume(job, point, earlier)
     take_over(run)
     begin_run(config, run)
@@ -135,6 +138,8 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
     config = resolved.config
     versions = [fingerprint_content(file) for file in resolved.train_files]
+    # A resumed run may load its counts instead of reading the rows again.
+    used_fallback = any(attempt.uses_fallback_template for attempt in point.history)
     return Attempt(
         number=number,
         first_step=point.step,
@@ -143,6 +148,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         code=resolved.code,
         commits=resolved.commits,
         score_name=name_score(resolved, data),
+        uses_fallback_template=used_fallback or data.report.uses_fallback_template,
         origin=point.origin,
         time=round(time.time(), 3),
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),

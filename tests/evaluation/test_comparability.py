@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 import raylm
+from raylm.data.templates.resolve import load_chat_template
 from raylm.errors import DataError
+from raylm.models.tokenizer import load_tokenizer
 from tests.data.support import bot, chat, user, write_rows
 from tests.tiny import CHATML
 
@@ -94,6 +96,15 @@ def test_the_other_model_keeps_its_own_chat_template(
     run = write_run(tmp_path / "run", tiny_model_dir, CHATS[:1], template="Q: {input_text} A:")
     old, new = evaluate(tmp_path / "e", run, against=other, **settings).rows_dataframe["nats"]
     assert (old == new) == is_shared
+
+
+def test_a_base_without_a_template_is_scored_on_the_trained_text(other: Path, tmp_path: Path) -> None:
+    (other / "chat_template.jinja").unlink()
+    run = write_run(tmp_path / "run", other, CHATS[:1])
+    template = load_chat_template("auto", load_tokenizer(str(other)), "base")
+    (run / "export/chat_template.jinja").write_text(template.to_jinja())
+    old, new = evaluate(tmp_path / "e", run, against=other).rows_dataframe["nats"]
+    assert old == new
 
 
 def test_a_loss_with_thinking_is_not_compared_with_one_without(

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import save_file
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -137,13 +136,13 @@ def test_a_text_starts_with_the_bos_token_if_the_tokenizer_adds_one(tiny_model_d
     assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
 
 
-def test_a_chat_task_needs_a_chat_template(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """Found before the weights are read."""
-    for name in ("config.json", "tokenizer.json", "tokenizer_config.json"):
-        shutil.copy(tiny_model_dir / name, tmp_path)
-    save_file({}, tmp_path / "model.safetensors")
-    with pytest.raises(ModelError, match="chat template"):
-        _scorer(tmp_path, needs_chat=True)
+def test_a_chat_task_needs_no_chat_template(tiny_model_dir: Path, tmp_path: Path) -> None:
+    base = shutil.copytree(tiny_model_dir, tmp_path / "base")
+    (base / "chat_template.jinja").unlink()
+    question = QUESTIONS[0]
+    (line,) = _scorer(base, needs_chat=True).score_questions(TASK.model_copy(update={"chat": True}), [question])
+    expected = [_expected(base, f"User: {question.prompts[0]}\n\nAssistant:", text) for text in question.completions]
+    assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
 
 
 def test_a_single_choice_is_correct_if_the_model_would_write_it(tiny_model_dir: Path) -> None:

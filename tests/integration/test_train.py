@@ -196,8 +196,10 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     exported = AutoTokenizer.from_pretrained(one.export_dir)
     messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]
     assert exported.apply_chat_template(messages, tokenize=False) == "<|endoftext|>hiyes<|endoftext|>"
-    with pytest.raises(DataError, match="but the tokenizer has no chat template"):
-        in_process.train(watched, {"data.template": "auto", "run.dir": str(tmp_path / "auto")})
+    overrides = {"data.template": "auto", "data.truncation": "keep_start", "run.dir": str(tmp_path / "auto")}
+    auto = in_process.train(watched, overrides)
+    text = AutoTokenizer.from_pretrained(auto.export_dir).apply_chat_template(messages, tokenize=False)
+    assert text == "<|endoftext|>User: hi\n\nAssistant: yes<|endoftext|>"
 
 
 @pytest.fixture

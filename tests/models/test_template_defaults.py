@@ -159,3 +159,12 @@ def test_the_web_ui_finds_an_inherited_prompt_but_follows_no_link(tmp_path: Path
     outside = (runs / "dpo/export").rename(tmp_path / "outside")
     (runs / "dpo/export").symlink_to(outside)
     assert read_chat_run(runs, "dpo") == ChatRun(runs / "dpo", "sft/export", None)
+
+
+def test_the_fallback_template_is_exported_only_if_it_was_trained() -> None:
+    tokenizer = export(None, system="Trained", chat_template_kwargs={"note": "unused"})
+    assert tokenizer.chat_template is None
+    config = load_config(TrainConfig, {"model": {"path": "base"}, "data": {"train": "rows.jsonl", "system": "Trained"}})
+    tokenizer, end_tokens = prepare_export_tokenizer(config, tokenizer, uses_fallback=True)
+    assert render(tokenizer, QUESTION, add_generation_prompt=True) == "Trained\n\nUser: Hi\n\nAssistant:"
+    assert end_tokens == [tokenizer.eos_token]

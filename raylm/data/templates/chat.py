@@ -33,6 +33,8 @@ class ChatTemplate:
         jinja: str | None = None,
         options: Mapping[str, Any] = MappingProxyType({}),
         suggest: Callable[[str], str] = lambda marked: UNSUPPORTED,
+        *,
+        is_fallback: bool = False,
     ) -> None:
         """tokenizer: a fast tokenizer.
         name: name of the template, for messages.
@@ -40,8 +42,10 @@ class ChatTemplate:
         options: variables of the template, such as `enable_thinking`.
         suggest: returns the remedy for a conversation that the template does not support. Its argument is the result
         of `mark_texts` and the options, as JSON.
+        is_fallback: whether raylm chose it because the model has none. It then applies only to conversations.
         """
         self.name = name
+        self.is_fallback = is_fallback
         self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer

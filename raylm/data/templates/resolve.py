@@ -25,6 +25,8 @@ PLAIN = "none"
 logger = logging.getLogger(__name__)
 
 AUTO = "auto"
+_FALLBACK_PRESET = "deepseek"
+"""What `auto` means for a model without a chat template. It needs no token that a base model hasn't learned."""
 _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
 
 
@@ -55,14 +57,14 @@ def load_chat_template(
     unknown = _find_unknown_variables(setting, tokenizer, name, options)  # `enable-thinking` would break an export
     options = {key: value for key, value in options.items() if key not in unknown}
     if setting == AUTO:
-        if not tokenizer.chat_template:
-            raise ModelError(
-                name,
-                "its tokenizer has no chat template.",
-                "Use a chat model, set data.template to a preset, or put a chat_template.jinja next to tokenizer.json.",
-            )
         suggest = partial(_suggest_preset, tokenizer)
-        return ChatTemplate(tokenizer, f"the chat template of {name}", None, options, suggest)
+        if tokenizer.chat_template:
+            return ChatTemplate(tokenizer, f"the chat template of {name}", None, options, suggest)
+        if not tokenizer.eos_token:
+            problem = "its tokenizer has no chat template and no end token."
+            raise ModelError(name, problem, "Set eos_token in tokenizer_config.json.")
+        jinja = PRESETS[_FALLBACK_PRESET].to_jinja()
+        return ChatTemplate(tokenizer, "the plain-text template", jinja, options, suggest, is_fallback=True)
     preset = read_template(setting)
     if not tokenizer.eos_token and "{eos}" in str(preset):
         raise ModelError(name, f"its tokenizer has no end token, which template {setting} needs.")
@@ -71,6 +73,11 @@ def load_chat_template(
             "%s has no token %s, which template %s uses, so it is encoded as ordinary text", name, token, setting
         )
     return ChatTemplate(tokenizer, f"the template {setting}", preset.to_jinja(), options)
+
+
+def log_fallback_template(name: str) -> None:
+    """Logs how conversations are rendered for a model without a chat template."""
+    logger.info('%s has no chat template, so raylm uses "User: ... Assistant: ..." and its own end token', name)
 
 
 def warn_about_unknown_variables(

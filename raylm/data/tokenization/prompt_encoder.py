@@ -37,6 +37,7 @@ class PromptEncoder:
         options: as `data.chat_template_kwargs`.
         """
         self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options)
+        self.uses_fallback_template = self._template is not None and self._template.is_fallback
         self._bos = detect_added_bos(tokenizer)
         end_tokens = self._template.get_end_tokens() if self._template else []
         self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]

@@ -96,6 +96,7 @@ class PromptReader:
             "length": len(ids),
             "loss_tokens": 0,
             "first": 0,
+            "uses_fallback_template": self._encoder.uses_fallback_template,
             "input_ids": ids,
             "loss_mask": [False] * len(ids),
             "reason": reason,

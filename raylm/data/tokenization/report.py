@@ -125,6 +125,7 @@ class DataReport:
     omitted: parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
     kinds: used sequences by kind (ROW_KINDS).
     unused_content: the columns of each file that its detected format does not use.
+    uses_fallback_template: whether a used row is a conversation for a model without a chat template.
     """
 
     used: int
@@ -138,6 +139,7 @@ class DataReport:
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
     unused_content: tuple[UnusedContent, ...] = ()
+    uses_fallback_template: bool = False
 
     @property
     def rows(self) -> int:
@@ -170,6 +172,7 @@ class DataReport:
             sources=tuple(sources),
             omitted=_add_counts(self.omitted, other.omitted),
             kinds=_add_counts(self.kinds, other.kinds),
+            uses_fallback_template=self.uses_fallback_template or other.uses_fallback_template,
         )
 
     def check(
@@ -343,6 +346,7 @@ def make_table(
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
         unused_content=_find_unused_content(pa.concat_tables(whole_blocks or [rows]), files, prompts),
+        uses_fallback_template=bool(pc.any(rows["uses_fallback_template"].filter(used)).as_py()),
     )
     return table, report
 

@@ -57,6 +57,9 @@ class RowRenderer:
         self._config = config
         self._files = files
         self._template = template
+        self._is_fallback = template is not None and template.is_fallback
+        # A document that happens to contain "Assistant:" wasn't rendered with the fallback.
+        self._text_template = None if self._is_fallback else template
         self._images = images
         self._written = WrittenTokens(tokenizer)
         self._bos = detect_added_bos(tokenizer)
@@ -73,6 +76,10 @@ class RowRenderer:
         rows = tuple(self._add_system_prompt(row) for row in conversations.rows)
         return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
 
+    def uses_fallback(self, row: RenderedRow) -> bool:
+        """Returns whether a row was rendered with the fallback for models without a chat template."""
+        return self._is_fallback and row.conversations.rows[0].kind in ("conversation", "image_text")
+
     def render(self, row: ParsedRow, file: int) -> Rendering:
         """Returns the training sequences for a conversation or text, with loss flags. Raises RowProblem.
 
@@ -80,7 +87,7 @@ class RowRenderer:
         """
         if row.kind != "tokens" and not row.has_images:
             self._images.check_marks(row.value, row.ignored_columns)
-        template = self._template
+        template = self._text_template
         end_tokens = template.get_end_tokens() if template else []
         if segments := self._split_rendered_prompt(row):
             return self._render_chat_text(segments, end_tokens)
@@ -168,7 +175,7 @@ class RowRenderer:
         Returns no segments for other rows. Messages never count as rendered, because the users of a server can write
         them.
         """
-        template = self._template
+        template = self._text_template if row.kind == "text2text" else self._template
         texts = row.find_prompt_and_completion()
         if template is None or texts is None:
             return []

@@ -45,6 +45,7 @@ HEAD_SCHEMA = pa.schema(
         ("first", pa.int32()),
         ("value", pa.float32()),
         ("num_images", pa.int32()),
+        ("uses_fallback_template", pa.bool_()),
         ("reason", pa.string()),
         ("problem", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
@@ -59,6 +60,7 @@ digest: equal for equal tokens.
 prompt, whole: see SplitHashes.
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
+uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
 reason: why the row is not used (malformed, too_long, no_loss, equal, empty, blank); empty if it is used.
 problem: the reason as a sentence.
 omitted: parts of the row that are not trained. Set only for the first sequence of a row.
@@ -156,6 +158,8 @@ class RowTokenizer:
             row_heads = _build_heads(row, tokenized, kind, value, problem)
             num_kept = sum(len(tokens.input_ids) for tokens in tokenized.sequences)
             row_heads[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the pieces of a split text overlap
+            if isinstance(rendered, RenderedRow):
+                row_heads[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
             # A row can be malformed because its completion is in an unused column.
             if isinstance(parsed, ParsedRow) and not isinstance(problem, UnusedRow):
                 row_heads[0]["content_columns"] = parsed.content_columns or None

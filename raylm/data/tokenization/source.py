@@ -50,22 +50,28 @@ def build_row_tokenizer(
     tokenizer: "PreTrainedTokenizerBase | None" = None,
     *,
     text_only: bool = False,
+    allow_fallback: bool = True,
 ) -> RowTokenizer:
     """Returns a RowTokenizer for these files. Raises DataError and ModelError for an unsupported template.
 
     tokenizer: the tokenizer of `source`, if it is already loaded.
     text_only: whether to reject rows with images.
+    allow_fallback: whether a model without a chat template gets the plain-text one. A trained reward model must not,
+    because its scores mean nothing in a format that it hasn't seen.
     """
     if tokenizer is None:
         tokenizer = source.load()
     processor_loader = None if text_only else source.load_processor
-    return RowTokenizer(tokenizer, config, files, load_template(config, source, tokenizer), processor_loader)
+    template = load_template(config, source, tokenizer)
+    if template and template.is_fallback and not allow_fallback:
+        template = None
+    return RowTokenizer(tokenizer, config, files, template, processor_loader)
 
 
 def load_template(
     config: DataConfig, source: TokenizerSource, tokenizer: "PreTrainedTokenizerBase"
 ) -> ChatTemplate | None:
-    """Returns the chat template, or None if the model has none. Plain text can still be trained without one."""
-    if config.template == AUTO and not tokenizer.chat_template:
+    """Returns the chat template, or None if the model lacks both a template and the fallback's end token."""
+    if config.template == AUTO and not tokenizer.chat_template and not tokenizer.eos_token:
         return None
     return load_chat_template(config.template, tokenizer, source.name, config.template_options)

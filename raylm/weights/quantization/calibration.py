@@ -43,7 +43,7 @@ def read_dataset_rows(config: DataConfig, source: TokenizerSource) -> list[list[
         if all(row["reason"] for row in sequences):
             try:
                 prompts = PromptReader(files, config, source, max_tokens=_NO_LIMIT)
-            except ModelError:  # the model has no chat template
+            except ModelError:  # the model has no chat template and no end token
                 continue
             sequences = prompts.tokenize(raw).select(["input_ids", "reason"]).to_pylist()
         usable = [row["input_ids"] for row in sequences if not row["reason"]]

@@ -381,9 +381,12 @@ def test_a_template_that_fails_for_tools_still_trains_conversations_without_tool
         template.render({"messages": CHAT, "tools": [{"type": "function", "function": {"name": "f"}}]})
 
 
-def test_no_template_is_an_error(tokenizer: Any) -> None:
+def test_the_fallback_template_needs_an_end_token(tokenizer: Any) -> None:
+    base = copy.deepcopy(_with(tokenizer, None))
+    assert load_chat_template("auto", base, "my-model").get_end_tokens() == [base.eos_token]
+    base.eos_token = None
     with pytest.raises(ModelError, match="its tokenizer has no chat template"):
-        load_chat_template("auto", _with(tokenizer, None), "my-model")
+        load_chat_template("auto", base, "my-model")
 
 
 @pytest.mark.parametrize(

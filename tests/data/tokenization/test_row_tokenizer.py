@@ -243,6 +243,17 @@ def test_plain_text_needs_no_chat_template(tokenizer: Any) -> None:
     assert "the tokenizer has no chat template" in columns["problem"][1]
 
 
+def test_only_conversations_get_the_fallback_template(tokenizer: Any) -> None:
+    base = copy.deepcopy(tokenizer)
+    base.chat_template = None
+    prompt = "User: hi\n\nAssistant:"
+    columns = _table(rows_of(base), chat("hi", "yes"), {"text": f"{prompt} yes"}, {"input": prompt, "output": " yes"})
+    assert columns["uses_fallback_template"] == [True, False, False]
+    assert base.decode(columns["input_ids"][0]) == f"{prompt} yes{base.eos_token}"
+    assert _said(base, columns) == f" yes{base.eos_token}"
+    assert all(columns["loss_mask"][1][1:])
+
+
 LONG = chat("hello", "yes", "who are you?", "the answer is yes " * 3, "world", "yes " * 4)
 
 

@@ -87,7 +87,8 @@ def test_full_fine_tuning_changes_all_weights_and_teaches_the_answers(shell: She
     run = shell.train(command)
     assert set(compute_changes(run, "gpt2")) == set(load_model("gpt2").state_dict())
     for question, answer in ANSWERS.items():
-        assert complete(run / "export", question) == (f"<|endoftext|>[INST] {question} [/INST]", f"{answer}<|im_end|>")
+        prompt = f"<|endoftext|>User: {question}\n\nAssistant:"
+        assert complete(run / "export", question) == (prompt, f" {answer}<|im_end|>")
 
 
 @covers("run_finetune.sh --conversation_template llama3")

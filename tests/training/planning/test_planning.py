@@ -408,12 +408,11 @@ def test_rows_beyond_those_that_a_run_takes_are_not_judged(make_plan: Any, tmp_p
     assert (plan.sequences, plan.rejected, plan.data_source) == (3, {}, "tokenized")
 
 
-def test_a_plan_without_a_chat_template_is_refused(model: Path, make_plan: Any, tmp_path: Path) -> None:
+def test_a_plan_needs_no_chat_template(model: Path, make_plan: Any, tmp_path: Path) -> None:
     base = tmp_path / "base"
     shutil.copytree(model, base)
     (base / "chat_template.jinja").unlink()
-    with pytest.raises(DataError, match="the tokenizer has no chat template"):
-        make_plan(f"model.path={base}")
+    assert make_plan(f"model.path={base}").sequences > 0
 
 
 def test_plans_leave_out_what_an_optimizer_is_refused_with(make_plan: Any) -> None:
