@@ -25,6 +25,7 @@ from raylm.training.launch.nodes import find_resources
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.resolve import resolve
 from raylm.training.result import TrainResult, report_finished_run, report_run
+from raylm.training.run_length import note_small_dataset
 from raylm.training.start import begin_attempt, check_resume, is_finished
 from raylm.utils.locks import work_folder
 
@@ -63,6 +64,8 @@ def run_training(
         if is_finished(resolved, run, resume_point, data):
             return report_finished_run(run)
         job = begin_attempt(resolved, run, resume_point, data, resources)
+        if not resume_point.checkpoint and not replay:
+            note_small_dataset(config, sum(data.table.count_examples()) * data.order.num_windows)
         job = replace(job, start_time=start_time, replay=replay)
         stack.enter_context(keep_history_stored(run))
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.tokenization.table import TokenTable
@@ -18,6 +19,7 @@ _FEW_STEPS_PER_EPOCH = 10
 _FEW_STEPS = 50
 """A run gets a warning if it's below both limits."""
 _FEW_TOKENS = 32
+_FEW_EXAMPLES = 100
 _SAFETY_FACTOR = 2
 """With `max_steps` and `num_epochs`, the steps are not counted if the epochs seem to have this many times more."""
 
@@ -93,6 +95,16 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
             warmup,
             steps,
             100 * compute_learning_rate_factor(config.schedule, num_steps - 1, num_steps),
+        )
+
+
+def note_small_dataset(config: TrainConfig, num_examples: int) -> None:
+    """Logs that supervised training on very few examples can make a model forget what it knew."""
+    if num_examples < _FEW_EXAMPLES and config.objective.spec.row_kind == SUPERVISED:
+        logger.info(
+            "data.train: with only %s, the model may start giving your answers to unrelated questions. To mix in "
+            "general data, see docs/training.md#small-datasets-and-forgetting",
+            format_count(num_examples, "example"),
         )
 
 

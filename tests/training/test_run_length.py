@@ -4,7 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from raylm.training.run_length import describe_steps, estimate_order, plan_order, warn_about_run_length
+from raylm.training.run_length import (
+    describe_steps,
+    estimate_order,
+    note_small_dataset,
+    plan_order,
+    warn_about_run_length,
+)
 from tests.data.support import make_length_table
 from tests.training.support import make_config
 
@@ -91,3 +97,14 @@ def test_a_fraction_of_an_epoch_is_rounded_up_to_whole_steps(epochs: float, step
 def test_max_steps_plans_no_epoch_it_never_reaches() -> None:
     order = plan_order(make_config(Path("m"), Path("r"), "training.num_epochs=9", "training.max_steps=7"), TABLE)
     assert (order.num_steps, order.steps_per_epoch) == (7, (6, 6))
+
+
+@pytest.mark.parametrize(
+    ("objective", "num_examples", "num_notes"), [("sft", 99, 1), ("sft", 100, 0), ("reward", 9, 0)]
+)
+def test_small_supervised_datasets_get_a_note_about_forgetting(
+    objective: str, num_examples: int, num_notes: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level("INFO", logger="raylm"):
+        note_small_dataset(make_config(Path("m"), Path("r"), f"objective.name={objective}"), num_examples)
+    assert caplog.text.count("general data") == num_notes
