@@ -11,7 +11,11 @@ from raylm.config.rollout import RewardSources
 
 HARNESS = "lm_eval:"
 """Name prefix for lm-evaluation-harness tasks."""
-MetricName = Literal["accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_completion", "reward"]
+MetricName = Literal[
+    "accuracy", "nll", "perplexity", "nll_per_byte", "nll_per_completion", "reward", "exact_match", "chrf", "finished"
+]
+ANSWER_METRICS = ("exact_match", "chrf", "finished")
+"""Metrics for which the model generates an answer to each row of a dataset."""
 
 
 class TaskConfig(BaseConfig):
@@ -108,21 +112,22 @@ class EvaluateConfig(ActorPlacementConfig):
     task_data: LocalPath | None = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     data: EvalSources = ()
-    """Datasets for measuring the loss on assistant turns, in any format that `data.train` accepts. For a run directory
-    with no tasks, defaults to the run's `data.eval` or held-out rows, with its data settings."""
+    """Test sets with conversations, text or preference pairs. A file with a run's training columns gets the run's
+    column mapping. For a run with no tasks, defaults to its `data.eval` or held-out rows, with its data settings."""
     sample_completions: int = Field(default=10, ge=0)
     """Number of short sample completions to generate per dataset for the report."""
     rewards: RewardSources = ()
     """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
     scored by mean reward instead of loss. In Python, you can pass the functions directly."""
     max_tokens: int = Field(default=256, ge=1)
-    """With `rewards`: maximum tokens per completion."""
+    """Maximum tokens per completion generated for `data`."""
     system: str | None = None
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
-    """Metrics to report. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
-    accuracy for tasks, nll and perplexity for datasets."""
+    """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end before `max_tokens`) score generated
+    answers to `data`. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
+    accuracy for tasks and preference pairs, nll and perplexity for other datasets."""
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""
@@ -169,7 +174,20 @@ class EvaluateConfig(ActorPlacementConfig):
     def check_tasks(self) -> Self:
         if self.rewards and not self.data and (self.tasks or self.suite):
             raise ValueError("rewards need a dataset to generate completions for. Set data")
+        if self.scores_answers and (self.rewards or (not self.data and (self.tasks or self.suite))):
+            raise ValueError("exact_match, chrf and finished apply only to data without rewards. Remove metrics")
         return self
+
+    @property
+    def scores_answers(self) -> bool:
+        """Whether generated answers are compared with the references in `data`."""
+        return any(name in ANSWER_METRICS for name in self.metrics)
+
+    @property
+    def scores_rows(self) -> bool:
+        """Whether the text in `data` is itself scored, for a loss or a preference."""
+        has_row_metric = not self.metrics or any(name not in ANSWER_METRICS for name in self.metrics)
+        return bool(self.data) and not self.rewards and has_row_metric
 
 
 class JudgeConfig(BaseConfig):

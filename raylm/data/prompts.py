@@ -36,7 +36,7 @@ class DatasetPrompt:
     chat_template_kwargs: other variables of the chat template.
     text: the text to continue if no chat template is used, else None.
     reference: correct answers for a judge, from the row's key `reference`.
-    expected: the text of the row's own last assistant turn, or an empty text.
+    expected: the row's own last assistant turn, continuation or chosen completion, or an empty text.
     """
 
     id: str | int | None
@@ -92,8 +92,9 @@ class PromptParser:
         turns = "all" if has_turns(row, self._resolve_format(declared_format)) else self.turns
         reference = row.get("reference")
         parsed = self.parse(row, declared_format)
+        expected = _get_separate_completion(parsed)
         if self.template == PLAIN:
-            return DatasetPrompt(get_row_id(row), text=_get_plain_text(parsed), reference=reference)
+            return DatasetPrompt(get_row_id(row), text=_get_plain_text(parsed), reference=reference, expected=expected)
         if parsed.has_images and not self.accepts_images:
             raise RowProblem("has images, which online training does not support.", "Use objective.name=sft or dpo.")
         messages, tools = _get_conversation(parsed)
@@ -103,7 +104,6 @@ class PromptParser:
             message.pop("train", None)
         positions = _find_completion_positions(messages, turns)
         last_position = positions[-1]
-        expected = ""
         if last_position < len(messages):
             expected = messages[last_position]["content"]
         template_variables = {}
@@ -162,6 +162,14 @@ def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:
     if row.kind in ("preference", "kto"):
         return list(row.fields["prompt"]), row.fields.get("tools", [])
     return [{"role": "user", "content": _get_text(row)}], []
+
+
+def _get_separate_completion(row: ParsedRow) -> str:
+    """Returns the completion of a row that stores it apart from the prompt, or an empty text."""
+    if row.kind == "preference":
+        return str(row.fields["chosen"][0]["content"]) if row.fields["chosen"] else ""
+    texts = row.find_prompt_and_completion()
+    return texts[1] if texts else ""
 
 
 def _get_text(row: ParsedRow) -> str:

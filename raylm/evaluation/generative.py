@@ -6,6 +6,9 @@ The completions come from vLLM (inference/generate.py) or from a server (served_
 import json
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
@@ -19,7 +22,7 @@ from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.served_model import generate_with_server, send_trial_request
-from raylm.evaluation.tasks import Question
+from raylm.evaluation.tasks import DATASET_PROMPT, Question
 from raylm.inference.generate import run_generation
 from raylm.inference.result_log import Line
 from raylm.models.folder import find_exported_model, resolve_model_folder
@@ -65,6 +68,8 @@ def run_generative_task(
         return score_with_rewards(
             config, task, questions, [completions[question.id] for question in questions], markers
         )
+    if task.prompt == DATASET_PROMPT:
+        return [grade_answer(task, question, completions[question.id]) for question in questions]
     lines = [grade_completion(task, question, completions[question.id]) for question in questions]
     if all(line.get("answer") is None for line in lines):
         problem = f"no completion matches the pattern for task {name}."
@@ -261,14 +266,37 @@ def grade_completion(task: TaskConfig, question: Question, row: Line) -> Line:
     }
 
 
+def grade_answer(task: TaskConfig, question: Question, row: Line) -> Line:
+    """Returns every metric in ANSWER_METRICS for a dataset row, so asking for another one needs no new completions."""
+    from sacrebleu import sentence_chrf
+
+    reference = (get_final_answer({"completion": question.choices[0]}) or "").strip()
+    if not reference:
+        return {"id": question.id, "error": "has no answer to compare with.", "error_kind": "empty"}
+    line = grade_completion(task, replace(question, choices=(reference,)), row)
+    if "error" not in line:
+        line["exact_match"] = line.pop("correct")
+        line["chrf"] = sentence_chrf(line["answer"] or "", [reference]).score
+        line["finished"] = row["finish_reason"] != "length"
+    return line
+
+
 def _get_full_completion(row: Line) -> str:
     """Returns the completion with its thinking and all markers."""
     return str(row.get("full_completion", row["completion"]))
 
 
-def _normalize(answer: str) -> str | float:
-    """Returns a number if it is one, so that 1,000 and 1000.0 are equal."""
-    try:
-        return float(answer.replace("{,}", "").replace(",", "").replace("\N{MINUS SIGN}", "-"))
-    except ValueError:
-        return " ".join(answer.lower().split())
+def _normalize(answer: str) -> object:
+    """Returns the value to compare: parsed JSON, a number (1,000 equals 1000.0), or else lowercase text."""
+    if answer.lstrip().startswith(("{", "[")):
+        with suppress(ValueError, RecursionError, InvalidOperation):
+            return json.loads(answer, parse_int=_parse_json_number, parse_float=_parse_json_number)
+    with suppress(InvalidOperation):
+        number = Decimal(answer.replace("{,}", "").replace(",", "").replace("\N{MINUS SIGN}", "-"))
+        if number.is_finite():
+            return number
+    return " ".join(answer.lower().split())
+
+
+def _parse_json_number(text: str) -> tuple[Decimal]:
+    return (Decimal(text),)  # a bare 1 would equal true

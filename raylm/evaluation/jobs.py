@@ -4,19 +4,24 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.objective import LABELED, PAIRS
 from raylm.data.cache import compute_key
 from raylm.data.duplicates.texts import read_row_text
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.prompts import warn_about_unused_content
 from raylm.data.sources.readers import format_position
 from raylm.data.sources.resolve import SourceFile, list_files
-from raylm.data.sources.rows import check_first_rows
+from raylm.data.sources.rows import read_first_rows
+from raylm.data.templates.resolve import PLAIN
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.generative import check_task_rewards
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import (
+    DATASET_PROMPT,
     SourceRow,
     build_dataset_questions,
     check_tests_can_fail,
@@ -31,7 +36,7 @@ class Job:
     """A task or dataset to evaluate.
 
     rows: a Question for each row of a task, or a SourceRow for each row of a dataset.
-    task: None for a dataset without rewards.
+    task: None for a dataset whose own text is scored.
     source_rows: the rows of a dataset, whose `file` is an index into `files`. Empty for a task.
     """
 
@@ -45,6 +50,11 @@ class Job:
     def is_generative(self) -> bool:
         """Whether the model generates a completion instead of choosing an answer."""
         return self.task is not None and self.task.choices is None
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether the rows are preference pairs to rank."""
+        return self.task is None and self.rows[0].is_pair
 
 
 def read_task_jobs(config: EvaluateConfig) -> list[Job]:
@@ -67,18 +77,23 @@ def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
     num_files = 0
     for source in config.data:
         files = list_files([source], "the data setting")
-        if config.rewards:
-            source_rows = read_source_rows(files, config.limit)
-            dataset_questions = build_dataset_questions(config, files, source_rows)
-            reward_task = TaskConfig(
-                data=source, prompt="a row", chat=True, max_tokens=config.max_tokens, rewards=config.rewards
-            )
-            jobs.append(Job(source.metric_name, files, dataset_questions, reward_task, source_rows))
-            continue
-        check_first_rows(files, config.role_map, ObjectiveConfig(), on_bad_row="error")
         source_rows = read_source_rows(files, config.limit)
+        if config.rewards:
+            jobs.append(_build_generative_job(config, source, files, source_rows))
+            continue
+        first = _read_first_row(config, files)
+        if config.scores_answers:
+            is_plain = first is not None and first.kind == "text2text"  # trained without a chat template
+            answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
+            job = _build_generative_job(answer_config, source, files, source_rows)
+            if not any(question.choices[0] for question in job.rows):
+                raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
+            jobs.append(replace(job, name=f"{job.name}-answers"))  # stored next to the same file's loss
+        if not config.scores_rows:
+            continue
+        is_pair = first is not None and classify_row(first) == PAIRS
         # The tokenizer of the rows knows the files of all datasets.
-        rows = [replace(row, file=row.file + num_files) for row in source_rows]
+        rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_samples = min(config.sample_completions, len(rows))
         for index in (number * len(rows) // num_samples for number in range(num_samples)):
             rows[index] = replace(rows[index], is_sampled=True)
@@ -127,6 +142,29 @@ def digest_rows(job: Job, folders: Sequence[str]) -> dict[int, str]:
             )
         digests[row.number] = compute_key(row.raw.text, file.columns, *readings)
     return digests
+
+
+def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile]) -> ParsedRow | None:
+    """Returns the first usable row, which decides how a dataset is scored. Raises DataError."""
+    for first in read_first_rows(files[0], config.role_map):
+        if first.is_malformed:
+            raise DataError(first.where, first.problem)
+        if first.row and classify_row(first.row) == LABELED:
+            remedy = "Set data to preference pairs or conversations."
+            raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
+        if first.row:
+            return first.row
+    return None
+
+
+def _build_generative_job(
+    config: EvaluateConfig, source: EvalSourceConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
+) -> Job:
+    is_chat = config.template != PLAIN
+    task = TaskConfig(
+        data=source, prompt=DATASET_PROMPT, chat=is_chat, max_tokens=config.max_tokens, rewards=config.rewards
+    )
+    return Job(source.metric_name, files, build_dataset_questions(config, files, rows), task, rows)
 
 
 def _load_vocabulary(folder: str) -> dict[str, str]:

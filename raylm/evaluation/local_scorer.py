@@ -19,6 +19,7 @@ from raylm.data.tokenization.encoder import TokenSequence
 from raylm.engines.precision import find_probe
 from raylm.errors import ModelError
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
+from raylm.models.folder import has_score_head, read_config_json
 from raylm.utils.cores import count_cores
 from raylm.utils.formatting import format_percent
 
@@ -66,12 +67,13 @@ class LocalScorer(LoglikelihoodScorer):
         if self._needs_gpu:
             check_gpu("raylm evaluate")
         model_config = ModelConfig(path=folder)
+        self._is_reward_model = has_score_head(read_config_json(folder).get("architectures"))
         self.load_tokenizer(model_config, needs_chat)
         precision = choose_precision(self._config.precision, folder, self._device)
         # Frees the memory of the previous model, to which both refer.
         self._module = None
         self._run = None
-        use = make_command_model_use(model_config, self._config.max_seq_len, scores=False)
+        use = make_command_model_use(model_config, self._config.max_seq_len, scores=self._is_reward_model)
         try:
             module = load_checked(use, self._device, precision, lambda model: freeze_model(model, precision)).module
         except torch.OutOfMemoryError:
@@ -87,7 +89,9 @@ class LocalScorer(LoglikelihoodScorer):
         from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
         config = self._config
-        pretrained_config = check_model_use(make_command_model_use(model_config, config.max_seq_len, scores=False))
+        pretrained_config = check_model_use(
+            make_command_model_use(model_config, config.max_seq_len, scores=self._is_reward_model)
+        )
         max_seq_len = config.max_seq_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
         self._use_tokenizer(locate_tokenizer(model_config), max_seq_len, needs_chat=needs_chat, text_only=False)
         self._image_reader = BatchReader(model_config)
@@ -120,6 +124,7 @@ class LocalScorer(LoglikelihoodScorer):
         import torch
 
         from raylm.data.batching.batch import collate
+        from raylm.objectives.reward_model import compute_sequence_scores
         from raylm.utils.device import autocast
 
         assert self._module is not None
@@ -128,8 +133,12 @@ class LocalScorer(LoglikelihoodScorer):
         images = [image for part in parts for image in part.images]
         pixels = self._image_reader.load_pixels(images)
         batch = replace(batch, images=pixels).to(self._device)
-        with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(_score_tokens):
-            log_probs, is_best = self._run(batch)
+        objective = compute_sequence_scores if self._is_reward_model else _score_tokens
+        with torch.no_grad(), autocast(self._precision, self._device), self._module.override_objective(objective):
+            output = self._run(batch)
+        if self._is_reward_model:
+            return [Likelihood(reward, is_greedy=False) for reward in output.tolist()]
+        log_probs, is_best = output
         counts = [int(part.loss_mask[1:].sum()) for part in parts]  # nothing predicts the first token
         return [
             Likelihood(float(values.sum()), bool(best.all()))

@@ -34,7 +34,10 @@ _BRANCH_ROOM = 0.25
 
 @dataclass(frozen=True, slots=True)
 class Likelihood:
-    """Log-likelihood of a sequence's scored tokens, in nats. is_greedy: every token was the model's top choice."""
+    """Log-likelihood of a sequence's scored tokens, in nats. is_greedy: every token was the model's top choice.
+
+    For a reward model, `log_likelihood` holds the sequence's reward.
+    """
 
     log_likelihood: float
     is_greedy: bool
@@ -49,22 +52,21 @@ class LoglikelihoodScorer(ABC):
         self._files = files
         self._packs_sequences = True
         self._shares_prefixes = False
+        self._is_reward_model = False
 
     def score(self, task: TaskConfig | None, rows: Sequence[Any]) -> list[Line]:
         """Scores questions, or rows of a dataset if there is no task."""
-        return self.score_questions(task, rows) if task else self.score_rows(rows)
+        if task:
+            return self.score_questions(task, rows)
+        return self.score_pairs(rows) if rows[0].is_pair else self.score_rows(rows)
 
     def score_rows(self, rows: Sequence[SourceRow]) -> list[Line]:
         """Scores the assistant turns in dataset rows, using the same tokens and labels as training."""
-        import pyarrow as pa
-
-        from raylm.data.sources.raw_tables import build_raw_table
         from raylm.data.templates.chat import DROPPED_THINKING
         from raylm.data.tokenization.row_tokenizer import OMITTED_TURNS
         from raylm.models.greedy import build_samples, split_last_turn
 
-        raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
-        sequences = self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist()
+        sequences = self._tokenize_rows(rows)
         lines = {row.number: _start_line(row) for row in rows}
         rows_by_id = {row.number: row for row in rows}
         sample_turns = {}
@@ -109,6 +111,25 @@ class LoglikelihoodScorer(ABC):
                 "expected": sample["expected"],
                 "answer": sample["completion"],
             }
+        return list(lines.values())
+
+    def score_pairs(self, rows: Sequence[SourceRow]) -> list[Line]:
+        """Scores preference pairs as two-choice questions, using the same tokens as training."""
+        lines: dict[int, Line] = {row.number: {"id": row.number} for row in rows}
+        pairs = {}
+        for sequence in self._tokenize_rows(rows):
+            boundary = sequence["first"]
+            if sequence["problem"] or sequence["images"] or not boundary:
+                problem = sequence["problem"] or "is not a text-only preference pair."
+                lines[sequence["index"]] |= {"error": problem, "error_kind": sequence["reason"] or "malformed"}
+                continue
+            ids = np.split(np.array(sequence["input_ids"], np.int32), [boundary])
+            masks = np.split(np.array(sequence["loss_mask"], bool), [boundary])
+            pairs[sequence["index"]] = list(map(TokenSequence, ids, masks))
+        scores = iter(self._compute_likelihoods([side for pair in pairs.values() for side in pair]))
+        for row in rows:
+            if pair := pairs.get(row.number):
+                lines[row.number] |= self._rank_pair(row, pair, [next(scores).log_likelihood for _ in pair])
         return list(lines.values())
 
     def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[Line]:
@@ -172,6 +193,31 @@ class LoglikelihoodScorer(ABC):
             max_seq_len=self._max_seq_len,
         )
         self._row_tokenizer = build_row_tokenizer(self._files, data, source, self._tokenizer, text_only=text_only)
+
+    def _tokenize_rows(self, rows: Sequence[SourceRow]) -> list[dict[str, Any]]:
+        import pyarrow as pa
+
+        from raylm.data.sources.raw_tables import build_raw_table
+
+        raw = [build_raw_table(row.file, [replace(row.raw, index=row.number)]) for row in rows]
+        return list(self._row_tokenizer.tokenize(pa.concat_tables(raw)).to_pylist())
+
+    def _rank_pair(self, row: SourceRow, pair: Sequence[TokenSequence], scores: Sequence[float]) -> Line:
+        """Returns a pair's result. The chosen side comes first, and a tie counts as wrong."""
+        chosen, rejected = scores
+        ids = [side.input_ids[side.loss_mask].tolist() for side in pair]
+        choices = self._tokenizer.batch_decode(ids, skip_special_tokens=True)
+        line = {
+            "question": (row.raw.text or "")[:SHOWN_CHARS],
+            "choices": choices,
+            "expected": 0,
+            "answer": 0 if chosen > rejected else 1,
+            "correct": chosen > rejected,
+        }
+        if self._is_reward_model:
+            return line | {"margin": chosen - rejected}
+        loss = {"log_likelihoods": scores, "nats": -chosen, "bytes": len(choices[0].encode())}
+        return line | loss | self._describe_tokens(ids[0])
 
     def _encode(self, task: TaskConfig, question: Question) -> list[tuple[np.ndarray, np.ndarray]]:
         """Returns the tokens of the prompt and of the completion for each choice.

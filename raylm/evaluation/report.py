@@ -9,6 +9,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Literal
 
+from raylm.config.evaluation import ANSWER_METRICS
 from raylm.errors import DataError
 from raylm.evaluation.statistics import (
     METRICS,
@@ -16,6 +17,7 @@ from raylm.evaluation.statistics import (
     Estimate,
     Line,
     compare_paired,
+    compare_with_chance,
     compute_chance_accuracy,
     correct_p_values,
     estimate_metric,
@@ -46,8 +48,8 @@ class TaskResult:
     notes: model -> problem -> number of rows, such as those that are too long.
     scores: model -> value, the new model last.
     chance: the accuracy of guessing.
-    difference: new minus old; None for one model.
-    verdict: better, worse, within noise, or cannot tell; empty for one model.
+    difference: new minus old; None for one model, except that a reward model is compared with chance.
+    verdict: better, worse, within noise, or cannot tell; empty without a difference.
     problem: why the two scores can't be compared; empty if they can.
     trained: number of rows that were left out of a comparison because a model was trained on them.
     gained, lost: ids of the rows that only the new or only the old model answers correctly.
@@ -84,9 +86,9 @@ def _read_lines(file: Path) -> list[Line]:
     for number, text in enumerate(texts, 1):
         try:
             line = json.loads(text)
-            if "error" not in line and not line.keys() & {"correct", "nats", "reward"}:
+            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf"}:
                 raise ValueError
-            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward")):
+            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward", "margin")):
                 line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
             lines.append(line)
         except (ValueError, AttributeError, TypeError):
@@ -111,7 +113,7 @@ def summarize_results(
         raise DataError(" and ".join(models), "have no task in common.", "Evaluate both models on the same tasks.")
     results: list[TaskResult] = []
     for task in tasks:
-        trained = trained_ids.get(task, ()) if others else ()
+        trained = trained_ids.get(task, ()) if others or _is_reward_model(first[task]) else ()
         results += _summarize_task(task, _select_task(models, task), metrics, trained)
     return _add_verdicts(results)
 
@@ -197,16 +199,21 @@ def _summarize_task(
             scores={model: estimate_metric(metric, lines) for model, lines in zip(models, aligned, strict=True)},
             chance=compute_chance_accuracy(new) if metric.is_accuracy else None,
         )
-        if len(models) > 1:
+        if len(models) > 1 or _is_reward_model(new):
             problem = _find_problem(name, old, new) if unseen else "all rows were trained on. Evaluate on other data"
-            result = replace(result, difference=compare_paired(metric, old, new), problem=problem)
+            difference = compare_paired(metric, old, new) if len(models) > 1 else compare_with_chance(new)
+            result = replace(result, difference=difference, problem=problem)
         if len(models) > 1 and metric.is_accuracy:
             rows = list(zip(ids, old, new, strict=True))
-            gained = [row for row, before, after in rows if after["correct"] and not before["correct"]]
-            lost = [row for row, before, after in rows if before["correct"] and not after["correct"]]
+            gained = [row for row, before, after in rows if after[metric.value] and not before[metric.value]]
+            lost = [row for row, before, after in rows if before[metric.value] and not after[metric.value]]
             result = replace(result, gained=gained, lost=lost)
         results.append(result)
     return results
+
+
+def _is_reward_model(lines: Sequence[Line]) -> bool:
+    return any("margin" in line for line in lines)
 
 
 def _share_byte_counts(aligned: list[list[Line]]) -> list[list[Line]]:
@@ -247,6 +254,8 @@ def _select_metrics(old: Sequence[Line], new: Sequence[Line], names: Sequence[st
     available = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
     if chosen := [name for name in names if name in available]:
         return chosen
+    if "exact_match" in available:
+        return ANSWER_METRICS
     for name in ("accuracy", "reward"):
         if name in available:
             return [name]
@@ -289,11 +298,15 @@ def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
 def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
     """Returns the cells of a table with a row for each task and metric. The first row has the headings."""
     names = list(results[0].scores)
-    is_comparison = len(names) > 1
+    is_comparison = all(result.difference for result in results)
+    if is_comparison and len(names) == 1:
+        names.insert(0, "chance")
     last = ["difference", "95% interval", "verdict"] if is_comparison else ["95% interval", "chance"]
     rows = [["task", "metric", "rows", *names, *last]]
     for result in results:
         scores = [format_metric(result.metric, score.value) for score in result.scores.values()]
+        if result.chance and len(scores) < len(names):
+            scores.insert(0, format_metric(result.metric, result.chance))
         if result.difference:
             change = result.difference
             p_value = "p < 0.001" if change.p_value < 0.001 else f"p = {change.p_value:.2g}"
@@ -392,6 +405,8 @@ def _compute_change(before: Line, after: Line) -> float:
     """Returns by how much a row has become better."""
     if "reward" in after:
         return float(after["reward"] - before["reward"])
+    if "chrf" in after:
+        return float(after["chrf"] - before["chrf"])
     if "correct" in after:
         return float(after["correct"]) - float(before["correct"])
     return float(before["nats"] - after["nats"])
@@ -400,6 +415,8 @@ def _compute_change(before: Line, after: Line) -> float:
 def _describe_change(line: Line, change: float) -> str:
     if "reward" in line:
         return f"reward {change:+.4g}"
+    if "chrf" in line:
+        return f"chrF {change:+.4g}"
     if "correct" in line:
         return "now correct" if change > 0 else "now wrong"
     return f"loss {-change:+.4g} nats"

@@ -52,7 +52,13 @@ from raylm.evaluation.report import (
 )
 from raylm.evaluation.served_model import add_model_name, check_server_settings
 from raylm.evaluation.server_scorer import ServedModel, ServerScorer, locate_served_model
-from raylm.evaluation.settings import add_default_data, locate_model_files, prefer_own_template, share_system_prompt
+from raylm.evaluation.settings import (
+    add_default_data,
+    add_run_columns,
+    locate_model_files,
+    prefer_own_template,
+    share_system_prompt,
+)
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.training_rows import convert_questions, convert_rows
 from raylm.evaluation.verdicts import Check
@@ -163,11 +169,11 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def run_evaluation(config: EvaluateConfig) -> EvaluationResult:
     """Scores the models, reusing complete results. Raises RaylmError, before loading a model where possible."""
     has_explicit_template = "template" in config.model_fields_set
-    config = add_default_data(config)
+    config = add_default_data(add_run_columns(config))
     jobs = read_task_jobs(config)
     models = [add_model_name(model, config.api_key_env) for model in (config.against, config.model) if model]
     served = {}
-    if (config.data and not config.rewards) or not all(job.is_generative for job in jobs):
+    if config.scores_rows or not all(job.is_generative for job in jobs):
         served = {model: locate_served_model(config, model) for model in models if is_server_url(model)}
     model_files = [locate_model_files(model, served) for model in models]
     config = share_system_prompt(config, model_files)
@@ -274,13 +280,15 @@ def _open_server_scorer(config: EvaluateConfig, model: ServedModel, jobs: Sequen
 
 
 def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) -> None:
-    """Raises ModelError if a folder or Hub model is not a language model that can be loaded. Reads no weights."""
+    """Raises ModelError if a folder or Hub model can't be loaded or doesn't suit the jobs. Reads no weights."""
     folder = resolve_model_folder(model)
     if is_adapter(folder):
         remedy = "Merge it (raylm adapter merge ADAPTER --output MODEL), or serve it and evaluate the server's URL."
         raise ModelError(model, "is an adapter, not a model.", remedy)
-    if has_score_head(read_config_json(folder).get("architectures")):
-        raise ModelError(model, "is a reward model, which has no output layer.", "Use it with raylm score.")
+    scores = has_score_head(read_config_json(folder).get("architectures"))
+    if scores and (config.tasks or config.suite or not all(job.has_pairs for job in jobs)):
+        remedy = "Set data to preference pairs and remove tasks, rewards and metrics, or use raylm score."
+        raise ModelError(model, "is a reward model, which has no output layer.", remedy)
     if is_embedding_model(folder):
         raise ModelError(model, "is an embedding model, which predicts no tokens.", "Use a language model.")
     if any(job.is_generative for job in jobs) and _runs_on_this_cpu(config):
@@ -289,7 +297,7 @@ def _check_local_model(config: EvaluateConfig, model: str, jobs: Sequence[Job]) 
         from raylm.objectives.load import check_model_use
         from raylm.objectives.roles import make_command_model_use
 
-        check_model_use(make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=False))
+        check_model_use(make_command_model_use(ModelConfig(path=folder), config.max_seq_len, scores=scores))
 
 
 def _runs_on_this_cpu(config: EvaluateConfig) -> bool:

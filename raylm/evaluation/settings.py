@@ -5,8 +5,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
+from raylm.data.formats.parse import FORMATS
+from raylm.data.formats.renaming import get_mapped_columns
+from raylm.data.schema import parse_if_json
+from raylm.data.sources.readers import read_rows
+from raylm.data.sources.resolve import list_files
 from raylm.data.templates.resolve import AUTO
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.errors import ConfigError
@@ -25,16 +30,33 @@ def add_default_data(config: EvaluateConfig) -> EvaluateConfig:
     """Adds the run's validation set and data settings if there is nothing else to evaluate. Raises ConfigError."""
     if config.tasks or config.data or config.suite:
         return config
-    data_config = None
-    if not is_server_url(config.model) and (location := find_run(config.model, CONFIG_FILE)):
-        with open_existing_run(location, [CONFIG_FILE]) as run:
-            data_config = run.read_data_config()
+    data_config = _read_run_data(config.model)
     if data_config is None or not data_config.eval:
         raise ConfigError("raylm evaluate", "has nothing to measure.", "Set data, tasks or suite.")
     warn_about_job_files(source.path for source in data_config.eval)
     run_settings = {"data": data_config.eval, **get_row_settings(data_config)}
     update = {key: value for key, value in run_settings.items() if key not in config.model_fields_set}
     return config.model_copy(update=update)
+
+
+def add_run_columns(config: EvaluateConfig) -> EvaluateConfig:
+    """Gives test files with a run's training columns its mapping, roles and system prompt. Explicit settings win."""
+    try:
+        data_config = _read_run_data(config.model) if config.data else None
+    except ConfigError as error:  # the model is still usable
+        logger.warning("Evaluating without the run's data settings. %s", error)
+        return config
+    if data_config is None:
+        return config
+    sources = []
+    settings: dict[str, Any] = {}
+    for source in config.data:
+        if trained := _find_matching_source(source, data_config.train):
+            settings = data_config.model_dump(include={"system", "role_map"} - config.model_fields_set)
+            if not source.columns and source.format == "auto":
+                source = source.model_copy(update={"columns": trained.columns, "format": trained.format})
+        sources.append(source)
+    return config.model_copy(update={**settings, "data": tuple(sources)})
 
 
 def get_row_settings(data_config: DataConfig) -> dict[str, Any]:
@@ -72,3 +94,24 @@ def prefer_own_template(config: EvaluateConfig, folder: str | None) -> EvaluateC
     if folder and lacks_chat_template(folder, {}):
         return config
     return config.model_copy(update={"template": AUTO})
+
+
+def _read_run_data(model: str) -> DataConfig | None:
+    if is_server_url(model) or not (location := find_run(model, CONFIG_FILE)):
+        return None
+    with open_existing_run(location, [CONFIG_FILE]) as run:
+        return run.read_data_config()
+
+
+def _find_matching_source(source: EvalSourceConfig, trained: Sequence[SourceConfig]) -> SourceConfig | None:
+    """Returns the training dataset with the most specific mapping that fits a test file's first row."""
+    file = list_files([source], "the data setting")[0]
+    row = next((parse_if_json(raw.text) for raw in read_rows(file.path, file.options)), None)
+    if not isinstance(row, dict):
+        return None
+    for candidate in sorted(trained, key=lambda candidate: -len(candidate.columns)):
+        keys = FORMATS[candidate.format].keys if candidate.format in FORMATS else ()
+        needed = {**{key: key for key in keys}, **candidate.columns}
+        if all(row.keys() & get_mapped_columns({key: names}) for key, names in needed.items()):
+            return candidate
+    return None

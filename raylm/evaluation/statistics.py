@@ -38,12 +38,12 @@ class Metric:
     @property
     def is_accuracy(self) -> bool:
         """Whether rows are right or wrong."""
-        return self.value == "correct"
+        return self.value in ("correct", "exact_match", "finished")
 
     @property
     def higher_is_better(self) -> bool:
         """Whether a higher value is better, unlike for a loss."""
-        return self.value in ("correct", "reward")
+        return self.value != "nats"
 
 
 METRICS = {
@@ -53,6 +53,9 @@ METRICS = {
     "nll_per_byte": Metric(value="nats", size="bytes"),
     "nll_per_completion": Metric(value="nats"),
     "reward": Metric(value="reward"),
+    "exact_match": Metric(value="exact_match"),
+    "chrf": Metric(value="chrf"),
+    "finished": Metric(value="finished"),
 }
 
 
@@ -97,8 +100,8 @@ def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> 
     change = after - before
     if metric.is_accuracy:
         pairs = list(zip(old, new, strict=True))
-        gained = sum(not old_line["correct"] and new_line["correct"] for old_line, new_line in pairs)
-        lost = sum(old_line["correct"] and not new_line["correct"] for old_line, new_line in pairs)
+        gained = sum(not old_line[metric.value] and new_line[metric.value] for old_line, new_line in pairs)
+        lost = sum(old_line[metric.value] and not new_line[metric.value] for old_line, new_line in pairs)
         # Agresti and Min add half a row to each of the four cells of the table.
         count = len(pairs) + 2
         center = (gained - lost) / count
@@ -110,6 +113,14 @@ def compare_paired(metric: Metric, old: Sequence[Line], new: Sequence[Line]) -> 
     p_value = _run_permutation_test(metric, old, new) if len(new) < MIN_ROWS else _run_t_test(change, influence)
     margin = _compute_t_margin(influence)
     return Difference(change, change - margin, change + margin, p_value)
+
+
+def compare_with_chance(lines: Sequence[Line]) -> Difference:
+    """Compares the accuracy on two-choice questions with 50%, using an exact binomial test."""
+    score = estimate_metric(METRICS["accuracy"], lines)
+    num_correct = sum(line["correct"] for line in lines)
+    p_value = compute_mcnemar_p_value(num_correct, len(lines) - num_correct)
+    return Difference(score.value - 0.5, score.low - 0.5, score.high - 0.5, p_value)
 
 
 def compute_mcnemar_p_value(gained: int, lost: int) -> float:

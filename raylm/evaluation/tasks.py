@@ -16,8 +16,9 @@ from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import HARNESS, EvaluateConfig, TaskConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.data.cache import compute_key
+from raylm.data.formats.content import format_completion
 from raylm.data.prompts import PromptParser
-from raylm.data.schema import RowProblem, as_row_problem, load_json
+from raylm.data.schema import RowProblem, as_row_problem, format_as_text, load_json
 from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
@@ -30,6 +31,8 @@ from raylm.utils.formatting import join_names
 logger = logging.getLogger(__name__)
 
 SHIPPED = Path(__file__).with_name("tasks.yaml")
+DATASET_PROMPT = "a row"
+"""Placeholder `prompt` for a task made from `data`, whose rows have their own prompts."""
 _WRONG_CODE = ("None", "    None")
 """Completions that solve nothing. One of them is valid Python in most places of a program."""
 _NUM_TRIED_PROGRAMS = 3
@@ -161,12 +164,14 @@ class SourceRow:
     number: its position among the rows of all files.
     file: index of its file.
     is_sampled: whether the model generates a completion for it, which the report shows.
+    is_pair: whether its dataset holds preference pairs.
     """
 
     number: int
     file: int
     raw: RawRow
     is_sampled: bool = False
+    is_pair: bool = False
 
 
 def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[SourceRow]:
@@ -232,8 +237,8 @@ def build_dataset_questions(
             loaded = parser.load(row.raw.text)
             dataset_prompt = parser.build_prompt(loaded, row.raw.format)
             if any(message.get("images") for message in dataset_prompt.messages):
-                remedy = "Remove rewards to measure the loss of a local model, or use raylm generate."
-                raise RowProblem("has images, which an evaluation with rewards does not support.", remedy)
+                remedy = "Remove rewards and metrics to measure the loss of a local model, or use raylm generate."
+                raise RowProblem("has images, which an evaluation of generated answers does not support.", remedy)
         except Exception as error:
             position = format_position(file.path, row.raw.index, row.raw.line)
             raise DataError(position, str(as_row_problem(error))) from None
@@ -282,7 +287,7 @@ class _QuestionRenderer:
     def _render(self, index: int, row: dict[str, Any]) -> Question:
         if self._choices is None:
             prompt = self._prompt.render(row)
-            answer = str(self._answer(**row)).strip()
+            answer = _format_reference(self._answer(**row)).strip()
             arguments = json.dumps({"prompt": prompt, "columns": row}, ensure_ascii=False)
             is_correct = None
             if self._program:
@@ -293,7 +298,7 @@ class _QuestionRenderer:
         rendered_choices = self._choices(**row)
         if isinstance(rendered_choices, str):
             raise ValueError(f"its choices are not a list: {rendered_choices!r:.80}")
-        choices = tuple(map(str, rendered_choices))
+        choices = tuple(map(_format_reference, rendered_choices))
         prompts = tuple(self._prompt.render(row, choice=choice) for choice in choices)
         completions = tuple(self._completion.render(row, choice=choice) for choice in choices)
         return Question(index, prompts, completions, choices, int(self._answer(**row)))
@@ -301,6 +306,13 @@ class _QuestionRenderer:
     def _passes_tests(self, row: dict[str, Any], text: str) -> bool:
         assert self._program
         return execute_program(self._program.render(row, text=text))
+
+
+def _format_reference(value: Any) -> str:
+    """Returns an expression's value as training would write it."""
+    if isinstance(value, dict | list | int | float):
+        return format_as_text(format_completion(value, "the answer"))
+    return str(value)  # raises Jinja's error for a missing column
 
 
 def _remove_notes(text: str) -> str:

@@ -240,7 +240,7 @@ def test_rows_with_images_and_unused_request_options_are_refused(
 ) -> None:
     content = [{"type": "image", "image": "a.png"}, {"type": "text", "text": "What is it?"}]
     (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": [{"role": "user", "content": content}]}) + "\n")
-    with pytest.raises(DataError, match="has images, which an evaluation with rewards does not support"):
+    with pytest.raises(DataError, match="has images, which an evaluation of generated answers does not support"):
         raylm.evaluate({"model": f"{script.url}#m", "data": f"{tmp_path}/rows.jsonl", "rewards": "score.py:one"})
     with pytest.raises(ConfigError, match="request_options: applies only when evaluating a server URL"):
         raylm.evaluate(sums(script, tmp_path) | {"model": str(tiny_model_dir), "request_options": {"temperature": 1}})

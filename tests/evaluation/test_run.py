@@ -143,10 +143,10 @@ def test_mistakes_are_reported_before_a_model_is_loaded(
     config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals")}
     with pytest.raises(ConfigError, match="would write to the same folder, tiny-llama"):
         raylm.evaluate(config, {"against": str(tiny_model_dir)})
-    pairs = write_dataset([], "pairs.json")
-    pairs.write_text(json.dumps([{"prompt": "who?", "chosen": "yes", "rejected": "no"}]))
-    with pytest.raises(DataError, match="preference pairs"):
-        raylm.evaluate(config, {"data": str(pairs)})
+    rated = write_dataset([], "rated.json")
+    rated.write_text(json.dumps([{"prompt": "who?", "completion": "yes", "label": True}]))
+    with pytest.raises(DataError, match="Set data to preference pairs"):
+        raylm.evaluate(config, {"data": str(rated)})
     with pytest.raises(DataError, match=r"has no results \(\*.jsonl\)"):
         raylm.compare(tiny_model_dir, tiny_model_dir)
 

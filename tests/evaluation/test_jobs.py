@@ -1,0 +1,166 @@
+"""Test files without a task definition: generated answers, preference pairs and the run's column mapping."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raylm
+from raylm.config.data import DataConfig
+from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.data.sources.raw_tables import build_raw_table
+from raylm.data.sources.resolve import list_files
+from raylm.data.tokenization.source import TokenizerSource, build_row_tokenizer
+from raylm.errors import DataError
+from raylm.evaluation.generative import grade_answer
+from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.report import build_results_table, summarize_results
+from raylm.evaluation.settings import add_run_columns
+from raylm.evaluation.tasks import Question, read_questions
+
+LAYOUTS = [
+    '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',
+    '{"conversations": [{"from": "human", "value": "who?"}, {"from": "gpt", "value": ANSWER}]}',
+    '{"instruction": "who?", "output": ANSWER}',
+    '{"prompt": "who?", "response": ANSWER}',
+    '{"question": "who?", "answer": ANSWER}',
+    '{"query": "who?", "response": ANSWER}',
+    '{"prompt": "who?", "completion": ANSWER}',
+    '{"input": "who?", "output": ANSWER}',
+]
+ANSWERS = ["Nan", 0, 2.5, {"to": "Zürich", "at": [1, None], "ok": True}]
+
+
+def write_rows(file: Path, rows: list[dict[str, Any]]) -> str:
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return str(file)
+
+
+@pytest.fixture
+def run(tiny_model_dir: Path, tmp_path: Path) -> str:
+    shutil.copytree(tiny_model_dir, tmp_path / "run/export")
+    data = "{train: [general.json, {path: t.json, columns: {prompt: q, response: a}}], system: Be short.}"
+    (tmp_path / "run/config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    return str(tmp_path / "run")
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: Path, layout: str) -> None:
+    rows = [json.loads(layout.replace("ANSWER", json.dumps(answer))) for answer in ANSWERS]
+    data = write_rows(tmp_path / "test.jsonl", rows)
+    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, metrics="chrf"))
+    source = TokenizerSource(str(tiny_model_dir), "tiny")
+    tokenizer = source.load()
+    training = build_row_tokenizer(
+        job.files, DataConfig(train=data, max_seq_len=256), source, tokenizer, text_only=True
+    )
+    sequences = training.tokenize(build_raw_table(0, [row.raw for row in job.source_rows])).to_pylist()
+    assert job.task
+    for question, sequence in zip(job.rows, sequences, strict=True):
+        ids = [token for token, trained in zip(sequence["input_ids"], sequence["loss_mask"], strict=True) if trained]
+        text = tokenizer.decode(ids, skip_special_tokens=True)
+        line = grade_answer(job.task, question, {"completion": text, "finish_reason": "stop"})
+        assert (line["exact_match"], line["chrf"]) == (True, 100)
+        assert job.task.chat == ("<|im_start|>" in tokenizer.decode(sequence["input_ids"]))
+
+
+def test_task_files_write_references_like_training(tmp_path: Path) -> None:
+    task = TaskConfig(data=write_rows(tmp_path / "t.jsonl", [{"a": ANSWERS[-1]}]), prompt="?", answer="a")
+    (question,) = read_questions("mine", task, list_files([task.data]), None)
+    assert question.choices == ('{"to": "Zürich", "at": [1, null], "ok": true}',)
+
+
+@pytest.mark.parametrize(
+    ("reference", "text", "matches"),
+    [
+        ('{"a": 1, "b": "x"}', '{"b":"x",\n"a":1.0}', True),
+        ('{"a": 1}', '{"a": true}', False),
+        ('{"a": 1}', '{"a": 1', False),
+        ("[1, 2]", "[2, 1]", False),
+        ("12345678901234567890", "12345678901234567891", False),
+        ("<think>hm</think>\nYes", "yes", True),
+        ("yes", "", False),
+    ],
+)
+def test_exact_match_compares_values(reference: str, text: str, matches: bool) -> None:
+    question = Question(0, ("?",), (), (reference,), 0)
+    line = grade_answer(TaskConfig(data="d", prompt="p"), question, {"completion": text, "finish_reason": "stop"})
+    assert line["exact_match"] == matches
+
+
+def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
+    run: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    systems = []
+
+    def generate(config: raylm.GenerateConfig) -> None:
+        systems.append(config.system)
+        text, reason = ("yes", "stop") if config.model.startswith(run) else ("no", "length")
+        write_rows(Path(config.output), [{"id": row, "completion": text, "finish_reason": reason} for row in range(12)])
+
+    monkeypatch.setattr("raylm.evaluation.generative.run_generation", generate)
+    data = write_rows(tmp_path / "test.jsonl", [{"q": f"{row}?", "a": "yes"} for row in range(12)])
+    config = {"model": run, "against": str(tiny_model_dir), "data": data, "output": str(tmp_path / "evals")}
+    result = raylm.evaluate(config, ["metrics=[exact_match,chrf]"])
+    assert [(one.scores["run"].value, one.verdict) for one in result.results] == [(1, "better"), (100, "better")]
+    finished, loss = raylm.evaluate(config, ["metrics=[finished,nll]"]).results
+    assert [score.value for score in finished.scores.values()] == [0, 1]
+    assert (finished.task, loss.task) == ("test-answers", "test")
+    assert systems == ["Be short."] * 2
+
+
+def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) -> None:
+    other = write_rows(tmp_path / "other.jsonl", [{"question": "?", "answer": "yes"}])
+    swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
+    config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
+    assert add_run_columns(config).model_dump() == config.model_dump()
+
+
+def test_answer_metrics_need_references(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "test.jsonl", [{"text": "a document"}])
+    with pytest.raises(DataError, match="has no answers to compare with"):
+        read_dataset_jobs(EvaluateConfig(model="m", data=data, metrics="chrf"))
+
+
+@pytest.mark.parametrize("is_reward_model", [False, True])
+def test_pairs_are_ranked_as_in_transformers(tiny_model_dir: Path, tmp_path: Path, is_reward_model: bool) -> None:
+    import torch
+    from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
+
+    folder = shutil.copytree(tiny_model_dir, tmp_path / "model")
+    loader = AutoModelForSequenceClassification if is_reward_model else AutoModelForCausalLM
+    model = loader.from_pretrained(tiny_model_dir, num_labels=1).requires_grad_(False)
+    model.save_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+
+    def score(answer: str) -> float:
+        messages = [{"role": "user", "content": "who?"}, {"role": "assistant", "content": answer}]
+        text = tokenizer.apply_chat_template(messages, tokenize=False)
+        ids = torch.tensor([tokenizer.encode(text if is_reward_model else text.rstrip())])
+        return float(model(ids).logits if is_reward_model else -model(ids, labels=ids).loss * (ids.numel() - 1))
+
+    sides = [("yes", "not me"), ("not me", "yes"), ("yes", "")]
+    data = write_rows(
+        tmp_path / "p.jsonl", [{"prompt": "who?", "chosen": good, "rejected": bad} for good, bad in sides]
+    )
+    evaluation = raylm.evaluate(
+        {"model": str(folder), "data": data, "output": f"{tmp_path}/evals", "precision": "fp32"}
+    )
+    (result,) = evaluation.results
+    assert (result.metric, result.scores["model"].value, result.skipped) == ("accuracy", 0.5, 1)
+    assert bool(result.verdict) == is_reward_model
+    row = evaluation.rows_dataframe.iloc[0]
+    margin = row.margin if is_reward_model else row.log_likelihoods[0] - row.log_likelihoods[1]
+    assert margin == pytest.approx(score("yes") - score("not me"), abs=1e-4)
+    assert row.correct == (margin > 0)
+
+
+@pytest.mark.parametrize(("num_correct", "verdict"), [(61, "better"), (60, "within noise"), (39, "worse")])
+def test_a_reward_model_is_compared_with_chance_on_unseen_pairs(num_correct: int, verdict: str) -> None:
+    pair = {"choices": ["a", "b"], "expected": 0, "margin": 1.0}
+    lines = [{**pair, "id": row, "correct": row < num_correct} for row in range(110)]
+    results = summarize_results({"mine": {"pairs": lines}}, trained_ids={"pairs": range(100, 110)})
+    cells = dict(zip(*build_results_table(results), strict=True))
+    assert (cells["chance"], cells["mine"], results[0].verdict) == ("50.0%", f"{num_correct}.0%", verdict)
