@@ -10,6 +10,9 @@ folder with the datasets, which are not in this repository:
 
     gsm8k_train_alpaca_format.json   GSM8K's training rows (openai/grade-school-math) as instruction, input and output
     banking77/                       train.csv and test.csv, from banking_data/ of PolyAI-LDN/task-specific-datasets
+    snips/                           train_GetWeather.json and validate_GetWeather.json, from sonos/nlu-benchmark
+    comve/                           dev.csv and test.csv, from "ALL data" of SemEval-2020 Task 4 (arXiv:2007.00236)
+    e2e/                             devset.csv, from tuetschek/e2e-dataset
     llamafactory-demo/               the files *_demo.json in the folder data/ of hiyouga/LLaMA-Factory
     eval/llm-foundry/                arc_easy.jsonl, from scripts/eval/local_data/ of mosaicml/llm-foundry
     tokenizers/gpt2/                 GPT-2's tokenizer files
@@ -49,7 +52,7 @@ RUNS = {
     "tokenizing": "--rounds 3",
     "first_step": "--rounds 3",
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
-    "banking77": "DATA/banking77",
+    "defaults": "--data DATA",  # only collects the cases that have been run
     "grpo_losses": "",
     "distillation_vs_trl": "--rounds 1",
     "sequence_parallel": "",

@@ -7,7 +7,5 @@ data:
     path: train.jsonl
     columns: {prompt: text, response: category}
   system: Name the intent.
-training:
-  method: lora
 run:
   dir: runs/lora

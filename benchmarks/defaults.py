@@ -1,0 +1,259 @@
+"""Trains SmolLM2-135M on 300 real examples with default settings, and scores held-out rows with `raylm evaluate`.
+
+    python benchmarks/defaults.py snips dpo             these cases; `all` runs the whole table
+    python benchmarks/defaults.py snips --factor 1/3    a third of the default rate, compared with the default run
+    python benchmarks/defaults.py                       only prepares the data and prints the results so far
+
+A case sets only its data, system prompt, method and objective. SFT cases also take the quickstart's knowledge quiz, to
+show forgetting. Finished runs and results stay in the work folder and are reused, so delete a case's entries in runs/
+and results/ to repeat it. measure.py lists the datasets. The last line of stdout is one JSON object.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from contextlib import chdir
+from dataclasses import dataclass, field
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import yaml
+
+import raylm
+from raylm.evaluation.report import TaskResult, build_results_table, format_metric
+from raylm.utils.files import write_atomically
+
+ROOT = Path(__file__).resolve().parents[1]
+NUM_TRAIN_ROWS = 300
+NUM_E2E_TEST_ROWS = 100
+FACTORS = {"1": "", "1/3": "-third-rate", "3": "-triple-rate"}
+"""Learning rate factor -> suffix of the run's name."""
+COLUMNS = ("learning rate", "test rows", "score (95% interval)", "compared with", "change", "knowledge quiz", "commit")
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """A folder of prepared rows, and how to train and score a model on them."""
+
+    name: str
+    system: str
+    metrics: tuple[str, ...]
+    max_tokens: int = 20
+    columns: dict[str, str] = field(default_factory=dict)
+    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+@dataclass(frozen=True)
+class Case:
+    """A training run. varies_rate: whether the table also lists it at the other FACTORS."""
+
+    dataset: Dataset
+    target: str
+    method: str = "lora"
+    objective: str = "sft"
+    file: str = "train.jsonl"
+    varies_rate: bool = False
+
+
+BANKING = Dataset("banking77", "Name the intent.", ("exact_match",), columns={"prompt": "text", "response": "category"})
+SNIPS = Dataset("snips", "Extract.", ("exact_match",), max_tokens=64)
+COMVE = Dataset("comve", "Why not?", ("accuracy",))
+E2E = Dataset("e2e", "Describe.", ("chrf", "finished"), max_tokens=80, model="HuggingFaceTB/SmolLM2-135M")
+CASES = {
+    "banking77-lora": Case(BANKING, "80%"),
+    "banking77-qlora": Case(BANKING, "80%", method="qlora"),
+    "banking77-lisa": Case(BANKING, "80%", method="lisa", varies_rate=True),
+    "banking77-full": Case(BANKING, "80%", method="full"),
+    "snips": Case(SNIPS, "45%", varies_rate=True),
+    "dpo": Case(COMVE, "better", objective="dpo", varies_rate=True),
+    "kto": Case(COMVE, "better", objective="kto", file="rated.jsonl"),
+    "reward": Case(COMVE, "better", objective="reward"),
+    "e2e": Case(E2E, "better chrF, 95% finished"),
+}
+
+
+def main() -> None:
+    """Runs the named cases that have no result yet, and prints the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"{', '.join(CASES)} or all")
+    parser.add_argument("--factor", choices=FACTORS, default="1", help="multiplies the default learning rate")
+    parser.add_argument("--data", type=Path, default=os.environ.get("RAYLM_SHARED"), help="default: RAYLM_SHARED")
+    parser.add_argument("--work", type=Path, default=Path.home() / ".cache/raylm-defaults", help="default: %(default)s")
+    options = parser.parse_args()
+    if unknown := sorted(set(options.cases) - {*CASES, "all"}):
+        parser.error(f"unknown case {unknown[0]}. Use {', '.join(CASES)} or all.")
+    if not options.data:
+        parser.error("set RAYLM_SHARED to the folder with the datasets.")
+    data = options.data.resolve()
+    (options.work / "results").mkdir(parents=True, exist_ok=True)
+    with chdir(options.work):
+        prepare_data(data)
+        runs = list_runs() if "all" in options.cases else [(name, options.factor) for name in options.cases]
+        for name, factor in runs:
+            run_case(name, "1")  # the baseline for other factors
+            run_case(name, factor)
+        if not any(Path("results").iterdir()):  # measure.py would replace its stored table with an empty one
+            raise SystemExit("The data is ready, but no case has run yet. Run: python benchmarks/defaults.py all")
+        print(json.dumps(build_table()))
+
+
+def list_runs() -> list[tuple[str, str]]:
+    """Returns the case and rate factor for each row of the table."""
+    return [
+        (name, factor)
+        for name, case in CASES.items()
+        for factor in FACTORS
+        if factor == "1" or case.varies_rate or _locate_result(name, factor).is_file()
+    ]
+
+
+def build_table() -> dict[str, dict[str, str]]:
+    """Returns the stored results, marking the missing ones as not run."""
+    table = {}
+    for name, factor in list_runs():
+        file = _locate_result(name, factor)
+        cells = json.loads(file.read_text()) if file.is_file() else {"score (95% interval)": "not run"}
+        target = CASES[name].target if factor == "1" else "not better"
+        table[file.stem] = {"target": target, **dict.fromkeys(COLUMNS, ""), **cells}
+    return table
+
+
+def run_case(name: str, factor: str) -> None:
+    """Trains and evaluates a case, unless it already has a result."""
+    file = _locate_result(name, factor)
+    if file.is_file():
+        return
+    case = CASES[name]
+    dataset = case.dataset
+    run = f"runs/{file.stem}"
+    rate = None
+    against = None if case.objective == "reward" else dataset.model
+    if factor != "1":
+        against = f"runs/{name}"
+        rate = _read_rate(against) * Fraction(factor)
+    commit = _train(case, run, rate)
+    test_file = f"data/{dataset.name}/test.jsonl"
+    results = _evaluate(
+        run, against, dataset.name, data=test_file, metrics=dataset.metrics, max_tokens=dataset.max_tokens
+    )
+    cells = {
+        "learning rate": f"{_read_rate(run):.2g}",
+        "test rows": f"{results[0].rows:,}",
+        "score (95% interval)": "; ".join(map(_describe_score, results)),
+        "compared with": Path(against or "chance").name,
+        "change": "; ".join(map(_describe_change, results)),
+        "commit": commit,
+    }
+    if case.objective == "sft":  # multiple choice, so it starts no engine
+        (quiz,) = _evaluate(run, dataset.model, "quiz", tasks="data/quiz.yaml", find_near_duplicates=False)
+        cells["knowledge quiz"] = _describe_change(quiz)
+    write_atomically(file, json.dumps(cells))
+
+
+def prepare_data(source: Path) -> None:
+    """Writes the rows to data/, only once, since newer files would invalidate the base models' stored scores."""
+    quiz_file = Path("data/quiz.yaml")
+    if quiz_file.is_file():
+        return
+    for case in CASES.values():
+        Path("data", case.dataset.name).mkdir(parents=True, exist_ok=True)
+    script = ROOT / "examples/banking77/prepare.py"
+    subprocess.run([sys.executable, script, source / "banking77"], cwd="data/banking77", check=True)
+    _write_rows("snips/train", _read_slots(source / "snips/train_GetWeather.json")[:NUM_TRAIN_ROWS])
+    _write_rows("snips/test", _read_slots(source / "snips/validate_GetWeather.json"))
+    pairs = _read_pairs(source / "comve/dev.csv")[:NUM_TRAIN_ROWS]
+    rated = [
+        {"prompt": pair["prompt"], "completion": pair["chosen" if index % 2 else "rejected"], "label": bool(index % 2)}
+        for index, pair in enumerate(pairs)
+    ]
+    _write_rows("comve/train", pairs)
+    _write_rows("comve/rated", rated)
+    _write_rows("comve/test", _read_pairs(source / "comve/test.csv"))
+    # One description per input, so that no test input is trained on.
+    frame = pd.read_csv(source / "e2e/devset.csv").groupby("mr").sample(random_state=0).sample(frac=1, random_state=0)
+    descriptions = [{"prompt": row.mr, "response": row.ref} for row in frame.itertuples()]
+    _write_rows("e2e/train", descriptions[:NUM_TRAIN_ROWS])
+    _write_rows("e2e/test", descriptions[NUM_TRAIN_ROWS:][:NUM_E2E_TEST_ROWS])
+    quiz = yaml.safe_load((ROOT / "examples/tasks.yaml").read_text())["tasks"]["knowledge"]
+    Path("data/quiz.jsonl").write_bytes((ROOT / "examples" / quiz["data"]).read_bytes())
+    quiz_file.write_text(yaml.safe_dump({"tasks": {"knowledge": {**quiz, "data": "quiz.jsonl"}}}))
+
+
+def _locate_result(name: str, factor: str) -> Path:
+    return Path(f"results/{name}{FACTORS[factor]}.json")
+
+
+def _read_rate(run: str) -> float:
+    return float(yaml.safe_load(Path(run, "config.yaml").read_text())["optimizer"]["learning_rate"])
+
+
+def _train(case: Case, run: str, rate: float | None) -> str:
+    """Trains unless the run has already finished, and returns the commit that trained it."""
+    marker = Path(run, "commit.txt")
+    if not marker.is_file():
+        commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, text=True)
+        dataset = case.dataset
+        source = {"path": f"data/{dataset.name}/{case.file}", "columns": dataset.columns}
+        config = {
+            "model": {"path": dataset.model},
+            "data": {"train": source, "system": dataset.system},
+            "training": {"method": case.method},
+            "objective": {"name": case.objective},
+            "run": {"dir": run, "overwrite": True},
+        }
+        print(raylm.train(config, {"optimizer.learning_rate": rate} if rate else {}), flush=True)
+        marker.write_text(commit.strip())
+    return marker.read_text()
+
+
+def _evaluate(run: str, against: str | None, folder: str, **settings: object) -> list[TaskResult]:
+    """Runs `raylm evaluate`. Cases that share a folder reuse the base model's scores."""
+    evaluation = raylm.evaluate(
+        {"model": run, "against": against, "output": f"evals/{folder}", "overwrite": True, **settings}
+    )
+    print(evaluation, flush=True)
+    return evaluation.results
+
+
+def _describe_score(result: TaskResult) -> str:
+    *_, score = result.scores.values()
+    value, low, high = (format_metric(result.metric, number) for number in (score.value, score.low, score.high))
+    return f"{result.metric} {value} ({low} to {high})"
+
+
+def _describe_change(result: TaskResult) -> str:
+    *_, old, new, _, interval, verdict = build_results_table([result])[1]
+    return f"{old} → {new} ({interval}), {verdict}"
+
+
+def _read_slots(file: Path) -> list[dict[str, Any]]:
+    return [
+        {
+            "prompt": "".join(part["text"] for part in row["data"]),
+            "response": {part["entity"]: part["text"].strip() for part in row["data"] if "entity" in part},
+        }
+        for row in json.loads(file.read_bytes())["GetWeather"]
+    ]
+
+
+def _read_pairs(file: Path) -> list[dict[str, Any]]:
+    return [
+        {
+            "prompt": [{"role": "user", "content": row["Incorrect Statement"]}],
+            "chosen": [{"role": "assistant", "content": row["Right Reason1"]}],
+            "rejected": [{"role": "assistant", "content": row["Confusing Reason1"]}],
+        }
+        for row in pd.read_csv(file, keep_default_na=False).to_dict("records")
+    ]
+
+
+def _write_rows(name: str, rows: list[dict[str, Any]]) -> None:
+    Path(f"data/{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+if __name__ == "__main__":
+    main()
