@@ -19,6 +19,7 @@ from raylm.data.formats.content import PromptUse
 from raylm.data.sources.readers import read_rows
 from raylm.data.templates.reasoning import ReasoningMarkers, get_final_answer
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
+from raylm.data.tokenization.written_tokens import strip_markup_ends
 from raylm.errors import ConfigError, DataError, RunDirError
 from raylm.evaluation.api_client import is_server_url
 from raylm.evaluation.served_model import generate_with_server, send_trial_request
@@ -270,9 +271,9 @@ def grade_answer(task: TaskConfig, question: Question, row: Line) -> Line:
     """Returns every metric in ANSWER_METRICS for a dataset row, so asking for another one needs no new completions."""
     from sacrebleu import sentence_chrf
 
-    reference = (get_final_answer({"completion": question.choices[0]}) or "").strip()
+    reference = strip_markup_ends(get_final_answer({"completion": question.choices[0]}) or "").strip()
     if not reference:
-        return {"id": question.id, "error": "has no answer to compare with.", "error_kind": "empty"}
+        return {"id": question.id, "error": "has no text answer to compare with.", "error_kind": "empty"}
     line = grade_completion(task, replace(question, choices=(reference,)), row)
     if "error" not in line:
         line["exact_match"] = line.pop("correct")
@@ -291,9 +292,10 @@ def _normalize(answer: str) -> object:
     if answer.lstrip().startswith(("{", "[")):
         with suppress(ValueError, RecursionError, InvalidOperation):
             return json.loads(answer, parse_int=_parse_json_number, parse_float=_parse_json_number)
+    digits = re.sub(r"(,|\{,\})(?=\d{3}(?!\d)|$)", "", answer).replace("\N{MINUS SIGN}", "-")
     with suppress(InvalidOperation):
-        number = Decimal(answer.replace("{,}", "").replace(",", "").replace("\N{MINUS SIGN}", "-"))
-        if number.is_finite():
+        number = Decimal(digits)
+        if number.is_finite() and not re.match(r"0\d", digits):  # with a leading zero, it's an ID or a ZIP code
             return number
     return " ".join(answer.lower().split())
 

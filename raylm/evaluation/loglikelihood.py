@@ -192,7 +192,9 @@ class LoglikelihoodScorer(ABC):
             allow_special_tokens=config.allow_special_tokens,
             max_seq_len=self._max_seq_len,
         )
-        self._row_tokenizer = build_row_tokenizer(self._files, data, source, self._tokenizer, text_only=text_only)
+        self._row_tokenizer = build_row_tokenizer(
+            self._files, data, source, self._tokenizer, text_only=text_only, allow_fallback=not self._is_reward_model
+        )
 
     def _tokenize_rows(self, rows: Sequence[SourceRow]) -> list[dict[str, Any]]:
         import pyarrow as pa

@@ -40,7 +40,7 @@ def add_default_data(config: EvaluateConfig) -> EvaluateConfig:
 
 
 def add_run_columns(config: EvaluateConfig) -> EvaluateConfig:
-    """Gives test files with a run's training columns its mapping, roles and system prompt. Explicit settings win."""
+    """Gives test files with a run's training columns its mapping and prompt settings. Explicit settings win."""
     try:
         data_config = _read_run_data(config.model) if config.data else None
     except ConfigError as error:  # the model is still usable
@@ -52,7 +52,9 @@ def add_run_columns(config: EvaluateConfig) -> EvaluateConfig:
     settings: dict[str, Any] = {}
     for source in config.data:
         if trained := _find_matching_source(source, data_config.train):
-            settings = data_config.model_dump(include={"system", "role_map"} - config.model_fields_set)
+            settings = data_config.model_dump(
+                include={"system", "role_map", "chat_template_kwargs"} - config.model_fields_set
+            )
             if not source.columns and source.format == "auto":
                 source = source.model_copy(update={"columns": trained.columns, "format": trained.format})
         sources.append(source)

@@ -23,6 +23,7 @@ from raylm.data.sources.files import get_suffix
 from raylm.data.sources.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.sources.resolve import SourceFile
 from raylm.data.tokenization.prompts import serialize_reward_arguments
+from raylm.data.tokenization.written_tokens import starts_with_markup
 from raylm.errors import ConfigError, DataError, first_line, suggest_name
 from raylm.evaluation.code_execution import END_WITH_ASSERTION, check_program, execute_program
 from raylm.utils.filesystem import format_path, get_scheme
@@ -239,6 +240,8 @@ def build_dataset_questions(
             if any(message.get("images") for message in dataset_prompt.messages):
                 remedy = "Remove rewards and metrics to measure the loss of a local model, or use raylm generate."
                 raise RowProblem("has images, which an evaluation of generated answers does not support.", remedy)
+            if any(starts_with_markup(message["content"]) for message in dataset_prompt.messages[-1:]):
+                raise RowProblem("has a prompt with the chat template already applied.", "Write it as messages.")
         except Exception as error:
             position = format_position(file.path, row.raw.index, row.raw.line)
             raise DataError(position, str(as_row_problem(error))) from None

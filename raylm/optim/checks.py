@@ -24,6 +24,8 @@ def check_optimizer_use(config: TrainConfig) -> None:
         refuse(f"training.strategy={config.strategy}, which gives no access to its averaged weights", remedy)
     if spec.from_full_weight and config.fsdp.shard_size:
         refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")
+    if "rank" in spec.options and config.method.adapter and config.optimizer.learning_rate == "auto":
+        refuse("LoRA's default learning rate: it's a low-rank alternative to adapters", "Set training.method=full.")
     if spec.averages and is_lisa:
         refuse("training.method=lisa, which discards frozen blocks' averages")
     if spec.averages and config.training.ema_decay:

@@ -30,7 +30,7 @@ LAYOUTS = [
     '{"prompt": "who?", "completion": ANSWER}',
     '{"input": "who?", "output": ANSWER}',
 ]
-ANSWERS = ["Nan", 0, 2.5, {"to": "Zürich", "at": [1, None], "ok": True}]
+ANSWERS = ["Nan", "yes<|im_end|>", 0, 2.5, {"to": "Zürich", "at": [1, None], "ok": True}]
 
 
 def write_rows(file: Path, rows: list[dict[str, Any]]) -> str:
@@ -82,6 +82,9 @@ def test_task_files_write_references_like_training(tmp_path: Path) -> None:
         ("12345678901234567890", "12345678901234567891", False),
         ("<think>hm</think>\nYes", "yes", True),
         ("yes", "", False),
+        ("1,200", "1200", True),
+        ("1,2", "12", False),
+        ("02134", "2134", False),
     ],
 )
 def test_exact_match_compares_values(reference: str, text: str, matches: bool) -> None:
@@ -116,6 +119,19 @@ def test_other_columns_and_explicit_settings_are_kept(run: str, tmp_path: Path) 
     swapped = {"path": write_rows(tmp_path / "t.jsonl", [{"q": "?", "a": "!"}]), "columns": {"text": "a"}}
     config = EvaluateConfig(model=run, data=[other, swapped], system="Mine.")
     assert add_run_columns(config).model_dump() == config.model_dump()
+
+
+def test_the_base_model_gets_the_runs_template_variables(run: str, tmp_path: Path) -> None:
+    data = "{train: t.json, chat_template_kwargs: {enable_thinking: false}}"
+    Path(run, "config.yaml").write_text(f"model: {{path: m}}\ndata: {data}")
+    config = EvaluateConfig(model=run, data=write_rows(tmp_path / "test.jsonl", [{"question": "?", "answer": "yes"}]))
+    assert add_run_columns(config).chat_template_kwargs == {"enable_thinking": False}
+
+
+def test_a_rendered_prompt_is_not_rendered_again(tmp_path: Path) -> None:
+    row = {"prompt": "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n", "response": "yes"}
+    with pytest.raises(DataError, match="chat template already applied"):
+        read_dataset_jobs(EvaluateConfig(model="m", data=write_rows(tmp_path / "t.jsonl", [row]), metrics="chrf"))
 
 
 def test_answer_metrics_need_references(tmp_path: Path) -> None:

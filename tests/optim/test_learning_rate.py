@@ -2,6 +2,10 @@
 
 import pytest
 
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import choose_learning_rate
 
 
@@ -37,3 +41,11 @@ def test_the_rule(method: str, objective: str, optimizer: str, width: int | None
 )
 def test_large_models_stay_near_published_recipes(method: str, objective: str, width: int, published: float) -> None:
     assert 0.33 < choose_learning_rate(method, objective, "adamw", width) / published <= 3
+
+
+@pytest.mark.parametrize("name", ["apollo", "galore"])
+def test_a_low_rank_optimizer_does_not_multiply_the_rate_of_lora(name: str) -> None:
+    settings = {"model.path": "m", "data.train": "d", "optimizer.name": name}
+    with pytest.raises(ConfigError, match=r"Set training\.method=full"):
+        check_optimizer_use(load_config(TrainConfig, settings))
+    check_optimizer_use(load_config(TrainConfig, settings, ["training.method=full"]))

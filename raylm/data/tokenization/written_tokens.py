@@ -21,6 +21,16 @@ _MARKUP = re.compile(
 """Control tokens of common models. `<s>` is also an HTML tag, so it counts only at the beginning of a text."""
 
 
+def strip_markup_ends(text: str) -> str:
+    """Strips common models' control tokens from the end of a text, for when there's no tokenizer to ask."""
+    return re.sub(rf"(\s*({_MARKUP.pattern}))+\s*\Z", "", text)
+
+
+def starts_with_markup(text: str) -> bool:
+    """Returns whether a common chat template seems to have been applied to a text."""
+    return bool(_MARKUP.match(text.removeprefix("<|begin_of_text|>").removeprefix("<bos>")))
+
+
 class WrittenTokens:
     """Finds this tokenizer's start and end tokens, and other models' control tokens, in text."""
 
