@@ -33,8 +33,7 @@ _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) -> TrainConfig:
     """Returns the configuration with `auto` resolved for `scale` times as much data as `table`, the first window."""
     if config.objective.is_online:
-        pass_tokens = max(MIN_AUTO_PASS_TOKENS, config.max_seq_len)
-        return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0, micro_batch_tokens=pass_tokens)
+        return choose_online_steps(config)
     num_examples = max(1, scale * table.sum_weighted(table.unit_lengths > 0))
     mean_tokens = max(1, scale * table.sum_weighted(table.unit_lengths) / num_examples)
     batch_size = min(
@@ -48,6 +47,12 @@ def choose_steps(config: TrainConfig, table: "TokenTable", *, scale: float = 1) 
         num_epochs=float(min(max(1, needed_epochs), max_epochs)),
         micro_batch_tokens=int(table.lengths.max(initial=MIN_AUTO_PASS_TOKENS)),
     )
+
+
+def choose_online_steps(config: TrainConfig) -> TrainConfig:
+    """Like `choose_steps`, for online training, whose steps don't depend on the data."""
+    pass_tokens = max(MIN_AUTO_PASS_TOKENS, config.max_seq_len)
+    return replace_auto(config, global_batch_size=_ONLINE_PROMPTS, num_epochs=1.0, micro_batch_tokens=pass_tokens)
 
 
 def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, has_auto_rate: bool = False) -> str:

@@ -22,7 +22,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
-from raylm.training.auto_steps import describe_choice
+from raylm.training.auto_steps import choose_online_steps, describe_choice
 from raylm.training.datasets import PreparedData, make_reference_caches
 from raylm.training.fingerprint import fingerprint_data, fingerprint_inputs
 from raylm.training.job import Resources, WorkerJob
@@ -121,7 +121,7 @@ def _check_unchanged(
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
     rollout = resolved.config.rollout
     if rollout and rollout.replay:
-        check_replayed_run(rollout.replay, settings, fingerprint)
+        check_replayed_run(rollout.replay, dump_stored_settings(choose_online_steps(resolved.config)), fingerprint)
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
