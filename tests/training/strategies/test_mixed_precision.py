@@ -122,6 +122,7 @@ def test_frozen_weights_stay_in_bf16(strategy: str, tmp_path: Path, pool: Ranks)
     model = build_tiny_model(tmp_path / "model", tie_word_embeddings=False)
     AutoModelForCausalLM.from_pretrained(model).bfloat16().save_pretrained(model)
     settings = ["training.method=lora", "training.precision=bf16", "optimizer.learning_rate=3e-3"]
+    settings.append("training.micro_batch_tokens=1")  # two ranks would pack other passes, which round differently
     settings.append(f"training.callbacks=[{__name__}:FrozenBytes]")
     expected = run_in_process(make_config(model, tmp_path / "one", *settings), Rows(20))
     settings += [f"training.strategy={strategy}", "cluster.num_workers=2"]
