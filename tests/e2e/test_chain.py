@@ -49,7 +49,7 @@ def write_training(folder: Path) -> Path:
         "optimizer": {"learning_rate": 5e-3},
         "cluster": {"cpus_per_worker": 1},
     }
-    (folder / "train.yaml").write_text(yaml.safe_dump(config))
+    (folder / "train.yaml").write_text(yaml.safe_dump(config, sort_keys=False))
     return folder / "train.yaml"
 
 
@@ -144,7 +144,7 @@ def test_an_engine_samples_from_the_adapter_that_grpo_trains(use_gpu: bool, tmp_
         "optimizer": {"learning_rate": 1e-2},
         "cluster": {"use_gpu": use_gpu},
     }
-    (tmp_path / "grpo.yaml").write_text(yaml.safe_dump(config))
+    (tmp_path / "grpo.yaml").write_text(yaml.safe_dump(config, sort_keys=False))
     assert train(tmp_path / "grpo.yaml")["steps"] == 2
     steps = [line for line in read_metrics(tmp_path / "run") if "train/grad_norm" in line]
     assert steps[0]["train/grad_norm"] > 0
