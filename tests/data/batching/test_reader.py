@@ -1,4 +1,4 @@
-"""The steps of a run over several windows are those of one list of all examples, however they are read."""
+"""Several windows give the same steps as one list of all their examples, however they're read."""
 
 from collections.abc import Iterable
 from itertools import islice

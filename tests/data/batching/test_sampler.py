@@ -66,7 +66,7 @@ def test_weights_are_uses_in_an_epoch() -> None:
 @pytest.mark.parametrize(("weight", "epochs"), [(0.5, 2), (0.1, 10), (0.75, 4), (1.25, 4)])
 @pytest.mark.parametrize("shuffle", [True, False])
 def test_fractions_use_every_sequence_equally_often(weight: float, epochs: int, shuffle: bool) -> None:
-    """Each dataset is counted separately, also if two have the same weight."""
+    """Each dataset is counted separately, even if two have the same weight."""
     weights = SourceWeights(np.repeat(np.arange(2), 100), np.array([weight, weight]))
     uses = [_uses(weights, epoch, shuffle=shuffle) for epoch in range(epochs)]
     assert set(sum(uses)) == {round(weight * epochs)}
