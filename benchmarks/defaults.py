@@ -203,9 +203,12 @@ def _train(case: Case, run: str, rate: float | None) -> str:
             "data": {"train": source, "system": dataset.system},
             "training": {"method": case.method},
             "objective": {"name": case.objective},
+            "optimizer": {"learning_rate": rate or "auto"},
             "run": {"dir": run, "overwrite": True},
         }
-        print(raylm.train(config, {"optimizer.learning_rate": rate} if rate else {}), flush=True)
+        config_file = Path(f"{Path(run).name}.yaml")
+        config_file.write_text(yaml.safe_dump(config))
+        subprocess.run([sys.executable, "-m", "raylm.cli", "train", config_file], check=True)
         marker.write_text(commit.strip())
     return marker.read_text()
 
