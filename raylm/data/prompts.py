@@ -36,7 +36,8 @@ class DatasetPrompt:
     chat_template_kwargs: other variables of the chat template.
     text: the text to continue if no chat template is used, else None.
     reference: correct answers for a judge, from the row's key `reference`.
-    expected: the row's own last assistant turn, continuation or chosen completion, or an empty text.
+    expected: the row's own last assistant turn, continuation or chosen completion. Empty if there's none, or if that
+        turn calls a tool or is excluded from training.
     """
 
     id: str | int | None
@@ -100,12 +101,12 @@ class PromptParser:
         messages, tools = _get_conversation(parsed)
         if messages[0]["role"] != "system" and self.system:
             messages = [{"role": "system", "content": self.system}, *messages]
-        for message in messages:
-            message.pop("train", None)
         positions = _find_completion_positions(messages, turns)
         last_position = positions[-1]
         if last_position < len(messages):
-            expected = messages[last_position]["content"]
+            expected = _get_text_answer(messages[last_position])
+        for message in messages:
+            message.pop("train", None)
         template_variables = {}
         if isinstance(parsed.value, dict):
             template_variables = parsed.value.get("chat_template_kwargs", {})
@@ -167,9 +168,16 @@ def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:
 def _get_separate_completion(row: ParsedRow) -> str:
     """Returns the completion of a row that stores it apart from the prompt, or an empty text."""
     if row.kind == "preference":
-        return str(row.fields["chosen"][0]["content"]) if row.fields["chosen"] else ""
+        return _get_text_answer(row.fields["chosen"][0]) if row.fields["chosen"] else ""
     texts = row.find_prompt_and_completion()
     return texts[1] if texts else ""
+
+
+def _get_text_answer(message: Message) -> str:
+    """Returns a turn's text, or an empty one if it isn't trained on or is only a part of the answer."""
+    if message.get("tool_calls") or not message.get("train", True):
+        return ""
+    return str(message["content"])
 
 
 def _get_text(row: ParsedRow) -> str:

@@ -115,6 +115,8 @@ class LoglikelihoodScorer(ABC):
 
     def score_pairs(self, rows: Sequence[SourceRow]) -> list[Line]:
         """Scores preference pairs as two-choice questions, using the same tokens as training."""
+        from raylm.models.greedy import decode_prompts
+
         lines: dict[int, Line] = {row.number: {"id": row.number} for row in rows}
         pairs = {}
         for sequence in self._tokenize_rows(rows):
@@ -130,6 +132,9 @@ class LoglikelihoodScorer(ABC):
         for row in rows:
             if pair := pairs.get(row.number):
                 lines[row.number] |= self._rank_pair(row, pair, [next(scores).log_likelihood for _ in pair])
+        prompts = [chosen.input_ids[: chosen.loss_mask.argmax()] for chosen, _ in pairs.values()]
+        for number, prompt in zip(pairs, decode_prompts(prompts, self._tokenizer), strict=True):
+            lines[number]["prompt"] = prompt
         return list(lines.values())
 
     def score_questions(self, task: TaskConfig, questions: Sequence[Question]) -> list[Line]:

@@ -55,7 +55,8 @@ def build_samples(
         return []
     special_ids = set(tokenizer.all_special_ids)
     ends = {int(completion[-1]) for _, completion in pairs} & special_ids | {tokenizer.eos_token_id} - {None}
-    completions = generate([prompt for prompt, _ in pairs], ends)
+    prompts = [prompt for prompt, _ in pairs]
+    completions = generate(prompts, ends)
     return [
         {
             "prompt": prompt_text,
@@ -63,7 +64,7 @@ def build_samples(
             "completion": show(prompt.tolist(), _cut_at_end(completion, ends).tolist()),
         }
         for prompt_text, (prompt, expected), completion in zip(
-            _decode_prompts(pairs, tokenizer), pairs, completions, strict=True
+            decode_prompts(prompts, tokenizer), pairs, completions, strict=True
         )
     ]
 
@@ -94,12 +95,12 @@ def generate_greedy_tokens(
     return list(output[:, longest:].cpu().numpy())
 
 
-def _decode_prompts(pairs: Sequence[tuple[np.ndarray, np.ndarray]], tokenizer: "PreTrainedTokenizerBase") -> list[str]:
+def decode_prompts(prompts: Sequence[np.ndarray], tokenizer: "PreTrainedTokenizerBase") -> list[str]:
     """Returns the texts of prompts without special tokens, and without the first and last lines that all prompts share,
     such as a system prompt."""
     special_ids = set(tokenizer.all_special_ids)
     texts = []
-    for prompt, _ in pairs:
+    for prompt in prompts:
         parts = np.split(prompt, np.flatnonzero(np.isin(prompt, list(special_ids))))
         text = "\n".join(tokenizer.decode(part, skip_special_tokens=True) for part in parts)
         texts.append([line for line in text.splitlines() if line.strip()])

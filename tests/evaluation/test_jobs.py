@@ -66,6 +66,19 @@ def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: P
         assert job.task.chat == ("<|im_start|>" in tokenizer.decode(sequence["input_ids"]))
 
 
+def test_a_tool_call_or_an_untrained_turn_is_no_reference(tmp_path: Path) -> None:
+    call = {"type": "function", "function": {"name": "look", "arguments": {}}}
+    extras: list[dict[str, Any]] = [{"tool_calls": [call]}, {"weight": 0}, {"weight": 1}]
+    rows = [
+        {"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": "Wait.", **extra}]}
+        for extra in extras
+    ]
+    (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=write_rows(tmp_path / "t.jsonl", rows), metrics="chrf"))
+    assert job.task
+    lines = [grade_answer(job.task, row, {"completion": "Wait.", "finish_reason": "stop"}) for row in job.rows]
+    assert [line.get("exact_match") for line in lines] == [None, None, True]
+
+
 def test_task_files_write_references_like_training(tmp_path: Path) -> None:
     task = TaskConfig(data=write_rows(tmp_path / "t.jsonl", [{"a": ANSWERS[-1]}]), prompt="?", answer="a")
     (question,) = read_questions("mine", task, list_files([task.data]), None)
@@ -171,6 +184,7 @@ def test_pairs_are_ranked_as_in_transformers(tiny_model_dir: Path, tmp_path: Pat
     margin = row.margin if is_reward_model else row.log_likelihoods[0] - row.log_likelihoods[1]
     assert margin == pytest.approx(score("yes") - score("not me"), abs=1e-4)
     assert row.correct == (margin > 0)
+    assert "chosen" not in row.prompt, "the report shows the prompt, not the row's JSON"
 
 
 @pytest.mark.parametrize(("num_correct", "verdict"), [(61, "better"), (60, "within noise"), (39, "worse")])
