@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.train import TrainConfig
 from raylm.models.download import MODEL_CONFIGS
 from raylm.models.export.probe import PROBE_FILE, parse_probe
-from raylm.runs.attempts import read_attempts
+from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import (
     EventsWriter,
@@ -152,7 +152,12 @@ def _read_result(run: RunDir) -> TrainResult:
     probe = parse_probe((export / PROBE_FILE).read_bytes()) if export else None
     lines = read_metrics(run.path)
     exported_step = probe.step if probe else None
-    is_complete = end.get("reason") not in (REQUESTED, TIME_LIMIT)
+    outcome = describe_outcome(
+        lines,
+        exported_step or end["steps"],
+        is_complete=end.get("reason") not in (REQUESTED, TIME_LIMIT),
+        first_eval_step=find_first_comparable_step(read_attempts(run.path)),
+    )
     return TrainResult(
         run_dir=to_location(run.store),
         export_dir=to_location(export) if export else None,
@@ -165,5 +170,5 @@ def _read_result(run: RunDir) -> TrainResult:
         report=to_location(run.store / _REPORT_FILE),
         exported_step=exported_step,
         kept_ratio=probe.kept_ratio if probe else None,
-        outcome=describe_outcome(lines, exported_step or end["steps"], is_complete=is_complete),
+        outcome=outcome,
     )

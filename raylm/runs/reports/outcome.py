@@ -35,15 +35,22 @@ class _Change:
     is_noisy: bool = False
 
 
-def describe_outcome(lines: Sequence[JsonLine], step: int, *, is_complete: bool = True) -> dict[str, str]:
+def describe_outcome(
+    lines: Sequence[JsonLine], step: int, *, is_complete: bool = True, first_eval_step: int = 0
+) -> dict[str, str]:
     """Returns a line of text for each of the run's `loss`, `margin` and `reward`, and a `note` if they look wrong.
 
     Args:
         lines: The lines of metrics.jsonl.
         step: The exported step, or else the last one. Later steps aren't part of the model, so they're left out.
         is_complete: False for an interrupted run, which is too early to judge.
+        first_eval_step: Evaluations before this step are left out, since they used another validation set.
     """
-    lines = [line for line in lines if line["step"] <= step]
+    lines = [
+        {name: value for name, value in line.items() if line["step"] >= first_eval_step or not name.startswith("eval/")}
+        for line in lines
+        if line["step"] <= step
+    ]
     goal = "loss"
     if _select(lines, "train/reward"):
         ignored = {"eval/loss"}  # online, it's just the negated reward
@@ -137,7 +144,7 @@ def _describe_lack_of_progress(lines: Sequence[JsonLine], goal: str) -> str:
         return f"The {goal} hardly moved: try more steps or a higher optimizer.learning_rate."
     is_worse = change.after < change.before if goal == "reward" else change.after > change.before
     if is_worse and not change.is_noisy:
-        return f"The {goal} got worse: try a lower optimizer.learning_rate."
+        return f"The {goal} got worse: try a lower optimizer.learning_rate or fewer epochs."
     return ""
 
 

@@ -51,6 +51,12 @@ def test_steps_after_the_exported_checkpoint_do_not_count() -> None:
     assert describe_outcome(log("train/loss", 3), 0) == {}
 
 
+def test_losses_on_an_earlier_validation_set_are_not_compared() -> None:
+    lines = log("train/loss", 9, 8) + log("eval/loss", 3, 1, 5)
+    expected = "9 → 8 (training, steps 1 and 2); 5 (validation, step 2)"
+    assert describe_outcome(lines, 2, first_eval_step=2) == {"loss": expected}
+
+
 def test_preference_training_shows_its_margin() -> None:
     lines = log("eval/loss", 0.7, 0.5) + log("eval/rewards/margins", 0, 0.4)
     assert describe_outcome(lines, 1)["margin"] == "0 → 0.4 (validation, steps 0 and 1)"
