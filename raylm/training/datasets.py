@@ -116,7 +116,7 @@ class PreparedData:
             **report.summarize(),
             "num_windows": self.order.num_windows,
             "num_steps": self.order.num_steps,
-            "num_epochs": len(self.order.steps_per_epoch),
+            "num_epochs": self.order.num_epochs or len(self.order.steps_per_epoch),
             "examples_per_step": self.order.global_batch_size,
         }
         write_atomically(run.path / SUMMARY_FILE, json.dumps(summary, indent=1))
@@ -134,13 +134,13 @@ class PreparedData:
 
 
 def prepare_data(
-    resolved: ResolvedRun, folder: Path, scratch: Path, *, resumed_run: RunDir | None = None, evaluates: bool = True
+    resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, evaluates: bool = True
 ) -> PreparedData:
     """Tokenizes the data that a run needs to start, with Ray Data (data/pipeline.py). Raises DataError.
 
     folder: for the rejected rows and other reports.
     scratch: for copies of rows that are not cached. It must exist until the run ends.
-    resumed_run: the run that this attempt continues, which may have counted the windows.
+    run: where an earlier attempt may have stored its counts of the windows.
     evaluates: False skips the evaluation data. Held-out rows still aren't trained on.
     """
     config = resolved.config
@@ -170,7 +170,8 @@ def prepare_data(
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
     data = PreparedData(config, dataset, *select_training_rows(config, window, report, held_out), held_out)
     if data.needs_counts:
-        data = (resumed_run and _load_counts(data, resumed_run, folder)) or _count_windows(data, reader, folder)
+        counted = _load_counts(data, run, folder) if run and config.training.resume else None
+        data = counted or _count_windows(data, reader, folder)
     data.report.check(
         "data.train",
         on_bad_row=data_config.on_bad_row,
@@ -260,7 +261,13 @@ def _count_windows(data: PreparedData, reader: WindowReader, folder: Path) -> Pr
         counts.append(table.count_examples())
         digests.append(table.compute_digest())
         report = report.add(window_report)
-    stored = {"key": _compute_counts_key(data), "report": report.summarize(), "counts": counts, "digests": digests}
+    stored = {
+        "key": _compute_counts_key(data),
+        "report": report.summarize(),
+        "uses_fallback_template": report.uses_fallback_template,
+        "counts": counts,
+        "digests": digests,
+    }
     write_atomically(folder / COUNTS_FILE, json.dumps(stored))
     return replace(data, report=report, counts=tuple(counts), digests=tuple(digests))
 
@@ -272,7 +279,7 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
         return None
     if (run.path / REJECTED_FILE).is_file():
         shutil.copyfile(run.path / REJECTED_FILE, folder / REJECTED_FILE)
-    report = DataReport.from_summary(stored["report"])
+    report = replace(DataReport.from_summary(stored["report"]), uses_fallback_template=stored["uses_fallback_template"])
     return replace(data, report=report, counts=tuple(stored["counts"]), digests=tuple(stored["digests"]))
 
 

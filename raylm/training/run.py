@@ -58,9 +58,7 @@ def run_training(
 
         # Prepare the data: tokenize its first window. Ray Data does that for all but small files.
         scratch = stack.enter_context(work_folder(run.scratch))
-        data = prepare_data(
-            resolved, run.start, scratch, resumed_run=run if resume_point.checkpoint else None, evaluates=replay is None
-        )
+        data = prepare_data(resolved, run.start, scratch, run=run, evaluates=replay is None)
         if is_finished(resolved, run, resume_point, data):
             return report_finished_run(run)
         job = begin_attempt(resolved, run, resume_point, data, resources)

@@ -138,8 +138,6 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedData, *, number: int) -> Attempt:
     config = resolved.config
     versions = [fingerprint_content(file) for file in resolved.train_files]
-    # A resumed run may load its counts instead of reading the rows again.
-    used_fallback = any(attempt.uses_fallback_template for attempt in point.history)
     return Attempt(
         number=number,
         first_step=point.step,
@@ -148,7 +146,7 @@ def _describe_attempt(resolved: ResolvedRun, point: ResumePoint, data: PreparedD
         code=resolved.code,
         commits=resolved.commits,
         score_name=name_score(resolved, data),
-        uses_fallback_template=used_fallback or data.report.uses_fallback_template,
+        uses_fallback_template=data.report.uses_fallback_template,
         origin=point.origin,
         time=round(time.time(), 3),
         fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),

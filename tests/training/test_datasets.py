@@ -121,10 +121,9 @@ def test_stored_counts_are_used_only_for_the_same_data(tiny_model_dir: Path, tmp
     def count_steps(num_rows: int, weight: float) -> tuple[int, ...]:
         file = write_rows(tmp_path / "rows.jsonl", make_texts(range(num_rows)))
         settings = [f"data.train=[{{path: {file}, weight: {weight}}}]", "data.window_bytes=1000", "data.shuffle=false"]
-        resolved = resolve(make_config(tiny_model_dir, tmp_path, *settings, "training.global_batch_size=1"))
-        return prepare_data(
-            resolved, tmp_path, tmp_path / "scratch", resumed_run=RunDir(tmp_path)
-        ).order.steps_per_epoch
+        settings += ["training.global_batch_size=1", "training.resume=auto"]
+        resolved = resolve(make_config(tiny_model_dir, tmp_path, *settings))
+        return prepare_data(resolved, tmp_path, tmp_path / "scratch", run=RunDir(tmp_path)).order.steps_per_epoch
 
     assert count_steps(120, 1) == (120, 120)
     assert count_steps(160, 1) == (160, 160)

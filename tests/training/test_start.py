@@ -50,7 +50,7 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
 def begin(resolved: ResolvedRun) -> WorkerJob:
     with open_run_dir(resolved.config) as run, work_folder(run.scratch) as scratch:
         point = check_resume(resolved, run)
-        data = prepare_data(resolved, run.start, scratch, resumed_run=run if point.checkpoint else None)
+        data = prepare_data(resolved, run.start, scratch, run=run)
         return begin_attempt(resolved, run, point, data, Resources())
 
 
@@ -133,15 +133,17 @@ def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_pa
     assert job.num_steps == resumed.num_steps == round(80 * stored.training.num_epochs)
 
 
+@pytest.mark.parametrize("has_checkpoint", [True, False])
 def test_a_resumed_run_does_not_count_its_windows_again(
-    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_checkpoint: bool
 ) -> None:
     file = tmp_path / "rows.jsonl"
     write_rows(file, "hello", 160)
     file.write_text(file.read_text().replace('"hello 2"', f'"{"7" * 80}"').replace("hello 150", "8" * 80))
     settings = {"data.window_bytes": 2000, "data.shuffle": False, "training.global_batch_size": 2}
     job = start(settings, {"training.num_epochs": 1})
-    save(job, 1)
+    if has_checkpoint:
+        save(job, 1)
     monkeypatch.setattr(WindowReader, "read_all", lambda *_, **__: pytest.fail("the other windows were read"))
     for epochs in (1, 2):
         assert start(settings, RESUME, {"training.num_epochs": epochs}).num_steps == 79 * epochs

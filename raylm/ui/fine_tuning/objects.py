@@ -90,13 +90,13 @@ def describe_upload(upload: Upload) -> FileObject:
 def describe_job(job: FineTuneJob) -> JobObject:
     """Returns OpenAI's job. Once the run has read its data, `auto` is replaced by the chosen values."""
     request = job.record.request
-    summary: dict[str, int] = {}
+    summary: dict[str, float] = {}
     with suppress(OSError, ValueError):
         summary = json.loads((job.run.path / SUMMARY_FILE).read_text())
     hyperparameters = Hyperparameters(
-        batch_size=request.options.batch_size or summary.get("examples_per_step") or "auto",
+        batch_size=request.options.batch_size or _to_count(summary.get("examples_per_step")),
         learning_rate_multiplier=None if request.learning_rate else request.options.learning_rate_multiplier or 1,
-        n_epochs=request.options.n_epochs or summary.get("num_epochs") or "auto",
+        n_epochs=request.options.n_epochs or _to_count(summary.get("num_epochs")),
     )
     values = hyperparameters.model_dump()
     if request.objective == "dpo":
@@ -196,3 +196,8 @@ def _build_event(name: str, time: float, message: str, level: _Level, metrics: J
         type="metrics" if metrics else "message",
         data=metrics or {},
     )
+
+
+def _to_count(value: float | None) -> int | Literal["auto"]:
+    """OpenAI's types have no fractions, and a rounded number of epochs would describe a different run."""
+    return int(value) if value and value == int(value) else "auto"

@@ -1,5 +1,6 @@
 """The life of a job, with real processes."""
 
+import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -50,6 +51,10 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
 
         other = api.create(api.upload(make_pairs(4)), suffix="mine", method={"type": "dpo"})
         assert (other.run, other.method.dpo.hyperparameters.beta) == ("mine-3", 0.1)
+        (tmp_path / "mine-3").mkdir(exist_ok=True)
+        for chosen, reported in [(2.0, 2), (1.1, "auto")]:
+            (tmp_path / "mine-3/data.json").write_text(json.dumps({"num_epochs": chosen}))
+            assert jobs.retrieve(other.id).method.dpo.hyperparameters.n_epochs == reported
         assert [listed.run for listed in jobs.list(limit=1)] == ["mine-3", "mine-2", "earlier"]
         assert [listed.id for listed in jobs.list(metadata={"team": "a"})] == [job.id]
 
