@@ -28,6 +28,7 @@ from raylm.evaluation.report import TaskResult, build_results_table, format_metr
 from raylm.utils.files import write_atomically
 
 ROOT = Path(__file__).resolve().parents[1]
+PUBLISHED = ROOT / "benchmarks/results/defaults.json"
 NUM_TRAIN_ROWS = 300
 NUM_E2E_TEST_ROWS = 100
 FACTORS = {"1": "", "1/3": "-third-rate", "3": "-triple-rate"}
@@ -96,8 +97,6 @@ def main() -> None:
         for name, factor in runs:
             run_case(name, "1")  # the baseline for other factors
             run_case(name, factor)
-        if not any(Path("results").iterdir()):  # measure.py would replace its stored table with an empty one
-            raise SystemExit("The data is ready, but no case has run yet. Run: python benchmarks/defaults.py all")
         print(json.dumps(build_table()))
 
 
@@ -112,11 +111,14 @@ def list_runs() -> list[tuple[str, str]]:
 
 
 def build_table() -> dict[str, dict[str, str]]:
-    """Returns the stored results, marking the missing ones as not run."""
+    """Returns the work folder's results. Other rows keep their published result, or are marked as not run."""
+    published = json.loads(PUBLISHED.read_text())["result"] if PUBLISHED.is_file() else {}
     table = {}
     for name, factor in list_runs():
         file = _locate_result(name, factor)
-        cells = json.loads(file.read_text()) if file.is_file() else {"score (95% interval)": "not run"}
+        cells = published.get(file.stem, {"score (95% interval)": "not run"})
+        if file.is_file():
+            cells = json.loads(file.read_text())
         target = CASES[name].target if factor == "1" else "not better"
         table[file.stem] = {"target": target, **dict.fromkeys(COLUMNS, ""), **cells}
     return table
