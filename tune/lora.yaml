@@ -11,7 +11,7 @@ dir: runs/sweeps/lora
 space:
   lora.rank: {choice: [4, 8, 16, 32]}
   lora.alpha: {choice: [8, 16, 32, 64]}
-  optimizer.learning_rate: {loguniform: [5.0e-5, 2.0e-3]}
+  optimizer.learning_rate: suggested  # centered on the default
 search: {name: optuna, startup_trials: 6}
 scheduler: {name: asha, grace_percent: 16, reduction_factor: 3}
 budget: {trials: 12}

@@ -10,7 +10,7 @@ base:
     template: llama2  # to reproduce LMFlow's script
     max_seq_len: 256
     truncation: keep_start
-  training: {method: full, max_steps: 20, global_batch_size: 1, precision: fp32}
+  training: {method: full, max_steps: 20, global_batch_size: 1, precision: fp32}  # tiny, to save time
   optimizer: {weight_decay: 0}
   schedule: {name: cosine, warmup_steps: 0}
   metrics: {log_interval_steps: 1}
