@@ -40,8 +40,11 @@ def test_vllm_computes_the_merged_bf16_export_as_the_trainer_did(
 ) -> None:
     base = published("qwen3_moe")
     settings = (*LORA, "lora.expert_rank=auto", "training.max_steps=4")
-    trained = compute_log_probs(train_and_export(base, tmp_path / "fp32", *settings, "export.dtype=fp32") / "export")
+    trained = train_and_export(base, tmp_path / "fp32", *settings, "export.dtype=fp32") / "export"
     export = train_and_export(base, tmp_path / "bf16", *settings) / "export"
     assert compare_with_base(base, export, trained="_proj") == {}
-    assert np.abs(compute_log_probs(base) - trained).mean() > 0.2
-    assert np.abs(score_with_vllm(vllm, export, tmp_path) - trained).mean() < 0.01
+    # Rounding can send a token to another expert, so it's checked on the weights rather than on the outputs.
+    torch.testing.assert_close(load(export).state_dict(), load(trained).state_dict(), rtol=2**-7, atol=1e-6)
+    expected = compute_log_probs(export)
+    assert np.abs(compute_log_probs(base) - expected).mean() > 0.2
+    assert np.abs(score_with_vllm(vllm, export, tmp_path) - expected).mean() < 0.001

@@ -125,7 +125,8 @@ def test_qlora_trains_adapters_on_rounded_weights(shell: Shell, command: str) ->
     """A new adapter has no effect, so only the quantization can change the first loss."""
     run = shell.train(command)
     losses = read_series(run)
-    assert 1e-3 < abs(losses[0] - read_series(shell.train(LORA))[0]) < 0.3
+    unrounded = shell.train(command, "training.method=lora", "training.max_steps=1", "run.dir=output_models/unrounded")
+    assert 1e-3 < abs(losses[0] - read_series(unrounded)[0]) < 0.3
     assert max(losses[-3:]) < losses[0]
     assert json.loads((run / "adapter/adapter_config.json").read_text())["r"] == 8
 
