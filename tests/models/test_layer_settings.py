@@ -49,7 +49,11 @@ def test_sharding_and_recomputation_do_not_change_the_steps(
     expected = _read_curve(run_in_process(plain, ROWS))
     assert len(expected) == 2
     actual = _read_curve(pool.run(2, train_rank, sharded, ROWS)[0])
-    np.testing.assert_allclose(actual, expected, rtol=1e-4 if precision == "fp32" else 2e-2)
+    tolerance = 1e-4 if precision == "fp32" else 2e-3
+    np.testing.assert_allclose(actual[0], expected[0], rtol=tolerance)
+    np.testing.assert_allclose(actual[1, 0], expected[1, 0], rtol=tolerance)
+    # Adam's first step amplifies bf16's rounding: in one process, other passes alone change the next norm by 3.6%.
+    np.testing.assert_allclose(actual[1, 1], expected[1, 1], rtol=1e-4 if precision == "fp32" else 0.08)
 
 
 def test_layers_that_share_keys_also_share_prompts(published: Published) -> None:
