@@ -123,7 +123,7 @@ HEADLINES = (
         quantity="tokens/s",
         better="higher",
         other="datasets.map",
-        measured="Both turn 34,000 conversations into tokens and loss masks with two running processes, and raylm also "
+        measured="Both turn 80,000 conversations into tokens and loss masks with two running processes, and raylm also "
         "parses the file and writes its cache.",
         depends_on_cpu="no",
         reason="A machine with GPUs also tokenizes on its CPUs.",

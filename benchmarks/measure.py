@@ -49,7 +49,7 @@ RUNS = {
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
     "expert_layer": "--rounds 3",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
-    "tokenizing": "--rounds 3",
+    "tokenizing": "--rounds 3 --rows 80000",
     "first_step": "--rounds 3",
     "serve_overhead": "--rounds 3 --concurrencies 16 --waves 6",
     "defaults": "--data DATA",  # only collects the cases that have been run
