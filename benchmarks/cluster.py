@@ -31,7 +31,7 @@ def start_training(hosts: Hosts, cpus: tuple[int, ...], steps: int) -> Path:
     rows = [(TEXT[number % 40 :], TEXT * 4) for number in range(400)]
     write_conversations(hosts.shared / "data.json", rows)
     hosts.start_ray(*cpus)
-    settings = ["model.path=/mnt/model", "data.train=/mnt/data.json", "data.max_seq_len=512", "run.dir=/mnt/run"]
+    settings = ["model.path=/mnt/model", "data.train=/mnt/data.json", "data.max_seq_len=512", "output=/mnt/run"]
     settings += ["training.global_batch_size=4", "training.max_steps=100000", "training.num_epochs=10000"]
     settings += ["cluster.num_workers=2", "cluster.cpus_per_worker=1", "checkpoint.interval_steps=10"]
     settings += ["training.method=full", "lora=null", "training.micro_batch_tokens=512"]

@@ -148,7 +148,7 @@ def measure_start(model: Path, file: Path) -> StartTime:
         settings = {
             "training.method": "full",
             "model.path": str(model),
-            "run.dir": str(run),
+            "run.output": str(run),
             "data.train": str(file),
             "data.cache": f"{scratch}/cache",
             "data.window_bytes": SMALL_WINDOW_BYTES,
@@ -223,7 +223,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         sections = {
             "training.method": "full",
             "model": {"path": str(piece.model)},
-            "run": {"dir": str(folder / "run")},
+            "run": {"output": str(folder / "run")},
             "data": {"train": str(folder / "rows"), "max_seq_len": piece.max_seq_len, "cache": str(piece.cache)},
             "training": {"max_steps": max_steps, "global_batch_size": GLOBAL_BATCH_SIZE},
         }

@@ -206,7 +206,7 @@ def _train(case: Case, run: str, rate: float | None) -> str:
             "training": {"method": case.method},
             "objective": {"name": case.objective},
             "optimizer": {"learning_rate": rate or "auto"},
-            "run": {"dir": run, "overwrite": True},
+            "run": {"output": run, "overwrite": True},
         }
         config_file = Path(f"{Path(run).name}.yaml")
         config_file.write_text(yaml.safe_dump(config))

@@ -104,7 +104,7 @@ def run_raylm(folder: Path, steps: int) -> Found:
             "replay": str(folder),
         },
         "data": {"train": "none.json", "max_seq_len": 512},
-        "run": {"dir": str(run.path)},
+        "run": {"output": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "micro_batch_tokens": 512, "max_steps": steps, "precision": "fp32"},
         "optimizer": {"learning_rate": RATE, "weight_decay": 0.0, "max_grad_norm": 1e9},
         "schedule": {"name": "constant", "warmup_steps": 0},

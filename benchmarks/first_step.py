@@ -56,7 +56,7 @@ def write_inputs(folder: Path) -> None:
         "model": {"path": "../model"},
         "data": {"train": "../rows.jsonl", "max_seq_len": 256, "cache": False},
         "training": {"method": "lora", "global_batch_size": 2, "max_steps": 1},
-        "run": {"dir": "run"},
+        "run": {"output": "run"},
     }
     (folder / "run.yaml").write_text(json.dumps(config))
 

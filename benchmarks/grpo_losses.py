@@ -122,7 +122,7 @@ def _replay_with_raylm(folder: Path, objective: str) -> dict[str, list[float]]:
             "replay": str(folder),
         },
         "data": {"train": "none.json", "max_seq_len": 512},
-        "run": {"dir": str(run.path)},
+        "run": {"output": str(run.path)},
         "training": {"global_batch_size": PROMPTS, "max_steps": NUM_STEPS, "precision": "fp32"},
         "optimizer": {"learning_rate": RATE, "weight_decay": 0.0, "max_grad_norm": 1e9},
         "schedule": {"name": "constant", "warmup_steps": 0},

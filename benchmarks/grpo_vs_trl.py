@@ -118,7 +118,7 @@ def run_raylm(folder: Path, steps: int) -> None:
     import raylm
 
     settings = {
-        "run.dir": str(folder / "run"),
+        "run.output": str(folder / "run"),
         "data.eval": [],
         "rollout.rewards": f"{Path(__file__).resolve()}:variety",
         "rollout.num_generations": SAMPLES,

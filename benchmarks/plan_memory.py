@@ -312,7 +312,7 @@ def main() -> None:
                     "optimizer.learning_rate": 2e-5,
                     "model": {"path": str(model)},
                     "data": {"train": "unused.json"},
-                    "run": {"dir": f"{scratch}/{name}"},
+                    "run": {"output": f"{scratch}/{name}"},
                     "training": {"precision": "fp32", "global_batch_size": 1 if strategy == "single" else 2},
                 }
                 base["training"]["gradient_checkpointing"] = False

@@ -78,7 +78,7 @@ def _after_a_killed_worker(folder: Path) -> float:
     thread = threading.Thread(target=disturb, daemon=True)
     thread.start()
     # With the strategy `single`, the worker would be this process.
-    raylm.train(_settings(folder), {"run.dir": str(run_dir), "training.strategy": "ddp"})
+    raylm.train(_settings(folder), {"run.output": str(run_dir), "training.strategy": "ddp"})
     thread.join()
     return times["back"] - times["killed"]
 
@@ -86,7 +86,7 @@ def _after_a_killed_worker(folder: Path) -> float:
 def _after_a_killed_driver(folder: Path) -> float:
     """Seconds from the call of `raylm train` with training.resume=auto to the first new step."""
     run_dir = folder / "driver"
-    (folder / "driver.json").write_text(json.dumps({**_settings(folder), "run.dir": str(run_dir)}))
+    (folder / "driver.json").write_text(json.dumps({**_settings(folder), "run.output": str(run_dir)}))
     code = "import json, sys, raylm; raylm.train(json.load(open(sys.argv[1])), {'training.resume': sys.argv[2]})"
 
     def start(resume: str) -> subprocess.Popen[bytes]:

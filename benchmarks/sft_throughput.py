@@ -128,7 +128,7 @@ def configure_raylm(setup: Setup, batch_size: int) -> dict[str, object]:
         "schedule.name": "constant",
         "schedule.warmup_steps": 0,
         "export.enabled": False,
-        "run.dir": setup.scratch / "run",
+        "run.output": setup.scratch / "run",
     }
 
 

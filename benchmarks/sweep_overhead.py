@@ -80,7 +80,7 @@ def write_inputs(folder: Path, num_trials: int, num_steps: int) -> None:
     training = {"method": "full", "precision": "fp32", "global_batch_size": 4}
     sweep = {
         "base": {"model.path": "../model", "data": data, "training": {**training, "max_steps": num_steps}},
-        "dir": "sweep",
+        "output": "sweep",
         "space": {"optimizer.learning_rate": {"choice": [number / 10_000 for number in range(1, num_trials + 1)]}},
         "search": "grid",
         "max_concurrent_trials": 2,

@@ -1,6 +1,6 @@
 """Checks that every node in a Ray cluster is ready to train: storage, disks, versions, network, shared memory and GPUs.
 
-ray job submit --working-dir . -- python -m cluster.check run.dir=/shared/runs
+ray job submit --working-dir . -- python -m cluster.check output=/shared/runs
 
 Prints a node table, the gloo and NCCL all-reduce bandwidth, and a fix for each problem. Exits with 1 if a problem
 would break a run, or 2 if the check itself can't run. Without a cluster, it checks this machine. It's safe to run on a
@@ -54,7 +54,7 @@ MESSAGE_BYTES = {"gloo": 16 * 2**20, "nccl": 256 * 2**20}
 NUM_ROUNDS = 5
 SLOW_GB_PER_SECOND = 5.0
 """The check warns if NCCL's inter-node bus bandwidth is below this. A 100 Gbit/s link carries up to 12.5 GB/s."""
-HEADER = ("node", "CPUs", "GPUs", "run.dir", "free", "/dev/shm", "network", "Python", "Ray", "PyTorch")
+HEADER = ("node", "CPUs", "GPUs", "output", "free", "/dev/shm", "network", "Python", "Ray", "PyTorch")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class AllReduce:
 
 
 def main(settings: Sequence[str]) -> int:
-    """Checks all nodes and returns the exit code. settings: the training run's `run.dir` and `run.storage_path`."""
+    """Checks all nodes and returns the exit code. settings: the training run's `output` and `run.storage_path`."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
     folder = str(locate_run_dir(config))
     with connect_to_ray(None) as ray:
@@ -146,7 +146,7 @@ def token_file(folder: str) -> Iterator[str]:
         system.create_dir(path, recursive=True)
         system.open_output_stream(f"{path}/{token}").close()
     except OSError as error:
-        raise RunDirError(folder, f"cannot be written: {first_line(error)}.", "Choose another run.dir.") from None
+        raise RunDirError(folder, f"cannot be written: {first_line(error)}.", "Choose another output.") from None
     yield token
     system.delete_file(f"{path}/{token}")
 
@@ -326,9 +326,9 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
         return
     if report["storage"]:
         remedy = "Mount the same file system there on all nodes, with write access."
-        yield True, f"{name}: run.dir {report['storage']}. {remedy}"
+        yield True, f"{name}: output {report['storage']}. {remedy}"
     if report["free"] is not None and report["free"] < GIB:
-        yield True, f"{name}: run.dir has less than 1 GiB free. Delete old runs, or use a larger volume."
+        yield True, f"{name}: output has less than 1 GiB free. Delete old runs, or use a larger volume."
     if report["tmp_used"] > 0.95:
         yield True, f"{name}: {tempfile.gettempdir()} is almost full, so Ray can't store data. Delete files there."
     different = [

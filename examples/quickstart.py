@@ -44,7 +44,7 @@ def train() -> None:
             "model": {"path": BASE},
             "data": {"train": dataset},
             "training": {"num_epochs": 1, "global_batch_size": 9},  # far fewer steps than the default, to save time
-            "run": {"dir": RUN_DIR, "overwrite": True},
+            "run": {"output": RUN_DIR, "overwrite": True},
         }
         result = raylm.train(config)
     if result.export_dir is None:

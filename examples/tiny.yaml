@@ -6,7 +6,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 256
 run:
-  dir: runs/tiny
+  output: runs/tiny
 training:
   method: lora
   global_batch_size: 5  # keeps this demo short

@@ -1,6 +1,6 @@
 """Runs `raylm sweep` as a Ray job.
 
-ray job submit --working-dir . -- python -m jobs.sweep tune/lora.yaml dir=/shared/sweeps/lora
+ray job submit --working-dir . -- python -m jobs.sweep tune/lora.yaml output=/shared/sweeps/lora
 """
 
 import sys

@@ -1,6 +1,6 @@
 """Runs `raylm train` as a Ray job.
 
-ray job submit --working-dir . -- python -m jobs.train examples/tiny.yaml run.dir=/shared/runs/tiny
+ray job submit --working-dir . -- python -m jobs.train examples/tiny.yaml output=/shared/runs/tiny
 """
 
 import sys

@@ -1,6 +1,6 @@
 """Fine-tunes on a `ray.data.Dataset`, with two Ray Train workers and DeepSpeed ZeRO-3.
 
-    ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv run.dir=/shared/runs/tickets
+    ray job submit --working-dir . -- python -m jobs.train_dataset examples/tickets.csv output=/shared/runs/tickets
 
 Extra arguments override settings, such as `training.method=lisa` or `cluster.num_workers=8`. To follow a batch from
 here, read `run_training` in raylm/training/run.py.

@@ -127,7 +127,7 @@ def train_rank(
 
     config = choose_steps(config, rows.to_table())
     plan = make_plan(config, rows)
-    run = RunDir(Path(config.run.dir))
+    run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from)
     assert job.read_start_step() == start

@@ -85,12 +85,12 @@ def test_what_settings_and_names_show_is_refused_before_the_heavy_imports(tmp_pa
     cases: list[tuple[list[str], str]] = []
     for number, (change, message) in enumerate(CHANGES):
         space = {"optimizer.learning_rate": {"uniform": [1e-5, 1e-4]}}
-        sweep = {"base": {**tree, **change}, "space": space, "budget": {"trials": 2}, "dir": str(tmp_path / "sweep")}
+        sweep = {"base": {**tree, **change}, "space": space, "budget": {"trials": 2}, "output": str(tmp_path / "sweep")}
         for command, content in (("train", {**tree, **change}), ("plan", {**tree, **change}), ("sweep", sweep)):
             file = tmp_path / f"{command}-{number}.yaml"
             file.write_text(yaml.safe_dump(content))
             cases.append(([command, str(file)], message))
-    (tmp_path / "taken.yaml").write_text(yaml.safe_dump({**tree, "run": {"dir": str(tmp_path)}}))
+    (tmp_path / "taken.yaml").write_text(yaml.safe_dump({**tree, "run": {"output": str(tmp_path)}}))
     taken = "is not empty and not a raylm run directory"
     cases += [([command, str(tmp_path / "taken.yaml")], taken) for command in ("train", "plan")]
     cases += [(["generate", "m", "Who are you?", setting], message) for setting, message in OUTPUTS]

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
 # Tunes GRPO's learning rate and the number of completions per prompt.
 base: examples/alignment/grpo.yaml
-dir: runs/sweeps/grpo
+output: runs/sweeps/grpo
 set:
   training.eval_interval_steps: 10
 space:

@@ -7,7 +7,7 @@ set:
   data.eval: examples/data/identity_eval.json
   data.eval_ratio: null
   training.early_stopping_patience: null
-dir: runs/sweeps/learning_curve
+output: runs/sweeps/learning_curve
 space:
   data.train_ratio: {choice: [0.25, 0.5, 1.0]}
   run.seed: {choice: [0, 1, 2]}

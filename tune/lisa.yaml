@@ -5,7 +5,7 @@ set:
   data.eval: examples/data/identity_eval.json
   training.num_epochs: 4
   training.eval_interval_steps: 4
-dir: runs/sweeps/lisa
+output: runs/sweeps/lisa
 space:
   lisa.num_active_layers: {choice: [1, 2, 4]}
   lisa.interval_steps: {choice: [2, 5, 10]}

@@ -7,7 +7,7 @@ set:
   training.num_epochs: 4
   training.eval_interval_steps: 4
   schedule.warmup_steps: 2
-dir: runs/sweeps/lora
+output: runs/sweeps/lora
 space:
   lora.rank: {choice: [4, 8, 16, 32]}
   lora.alpha: {choice: [8, 16, 32, 64]}

@@ -15,7 +15,7 @@ base:
     micro_batch_tokens: 2048
   schedule: {name: constant, warmup_steps: 10}
   checkpoint: {interval_steps: 40}
-dir: runs/sweeps/optimizers
+output: runs/sweeps/optimizers
 metric: train/loss
 space:
   optimizer.name:

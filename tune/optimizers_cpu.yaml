@@ -14,7 +14,7 @@ base:
   optimizer: {weight_decay: 0}
   schedule: {name: cosine, warmup_steps: 0}
   metrics: {log_interval_steps: 1}
-dir: runs/sweeps/optimizers-cpu
+output: runs/sweeps/optimizers-cpu
 space:
   metrics.group: {choice: [lmflow, suggested]}  # a label for the conditions below
   optimizer.name:

@@ -111,7 +111,7 @@ def measure(method: str, model: Path, data: Path, run_dir: Path, options: Any, p
             "model.path": str(model),
             "data.train": str(data),
             "data.max_seq_len": options.seq_len,
-            "run.dir": str(run_dir),
+            "run.output": str(run_dir),
             "training.max_steps": options.steps,
             "training.num_epochs": 100,
             "training.global_batch_size": workers * max(1, options.passes * options.seq_len // EXAMPLE_TOKENS),

@@ -9,7 +9,7 @@ metadata:
   # labels: {volcano.sh/queue-name: default} # or with Volcano, if the operator runs with batchScheduler.name=volcano
 spec:
   entrypoint: >-
-    raylm train /home/raylm/app/examples/tiny.yaml run.dir=/shared/runs/tiny training.resume=auto
+    raylm train /home/raylm/app/examples/tiny.yaml output=/shared/runs/tiny training.resume=auto
     cluster.num_workers=2 training.global_batch_size=10
   backoffLimit: 2 # retries, each on a new cluster
   preRunningDeadlineSeconds: 1800 # how long to wait for nodes and images

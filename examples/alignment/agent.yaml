@@ -12,7 +12,7 @@ data:
   train: examples/data/words.json
   max_seq_len: 512
 run:
-  dir: runs/agent
+  output: runs/agent
 training:
   method: lora
   num_epochs: 4

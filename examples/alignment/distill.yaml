@@ -15,7 +15,7 @@ data:
   eval: examples/data/words_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/distill
+  output: runs/distill
 training:
   method: lora
   max_steps: 5

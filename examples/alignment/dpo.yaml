@@ -11,7 +11,7 @@ data:
   eval: examples/data/brief_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/dpo
+  output: runs/dpo
 training:
   method: lora
   num_epochs: 1

@@ -13,7 +13,7 @@ data:
   eval: examples/data/words_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/grpo
+  output: runs/grpo
 training:
   method: lora
   num_epochs: 3

@@ -14,7 +14,7 @@ data:
   eval: examples/data/words_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/online_dpo
+  output: runs/online_dpo
 training:
   method: lora
   num_epochs: 2

@@ -15,7 +15,7 @@ data:
   eval: examples/data/words_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/raft
+  output: runs/raft
 training:
   method: lora
   num_epochs: 2

@@ -9,7 +9,7 @@ data:
   eval: examples/data/brief_heldout.json
   max_seq_len: 512
 run:
-  dir: runs/reward
+  output: runs/reward
 training:
   method: lora
   num_epochs: 1

@@ -6,7 +6,7 @@ data:
   train: examples/data/words_answers.json # one sentence for each word
   max_seq_len: 128
 run:
-  dir: runs/teacher
+  output: runs/teacher
 training:
   method: lora
   num_epochs: 2

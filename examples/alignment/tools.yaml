@@ -16,7 +16,7 @@ data:
   template: qwen3 # the model's own template doesn't support tools
   max_seq_len: 640
 run:
-  dir: runs/tools
+  output: runs/tools
 training:
   method: lora
   num_epochs: 2

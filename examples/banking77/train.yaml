@@ -8,4 +8,4 @@ data:
     columns: {prompt: text, response: category}
   system: Name the intent.
 run:
-  dir: runs/lora
+  output: runs/lora

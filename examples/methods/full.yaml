@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/full
+  output: runs/full
 training:
   method: full
   num_epochs: 2

@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/lisa
+  output: runs/lisa
 training:
   method: lisa
   num_epochs: 2

@@ -10,7 +10,7 @@ data:
   template: llama2
   max_seq_len: 1024
 run:
-  dir: runs/lisa_7b
+  output: runs/lisa_7b
 cluster:
   use_gpu: true
 training:

@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/lora
+  output: runs/lora
 training:
   method: lora
   num_epochs: 2

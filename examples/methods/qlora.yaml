@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/qlora
+  output: runs/qlora
 training:
   method: qlora
   num_epochs: 2

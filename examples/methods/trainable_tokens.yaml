@@ -8,7 +8,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/trainable_tokens
+  output: runs/trainable_tokens
 training:
   method: trainable_tokens
   num_epochs: 2

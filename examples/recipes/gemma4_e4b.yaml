@@ -11,7 +11,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 2048
 run:
-  dir: runs/gemma4_e4b
+  output: runs/gemma4_e4b
 cluster:
   use_gpu: true
 training:

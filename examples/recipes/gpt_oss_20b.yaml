@@ -13,7 +13,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 2048
 run:
-  dir: runs/gpt_oss_20b
+  output: runs/gpt_oss_20b
 cluster:
   use_gpu: true
 training:

@@ -11,7 +11,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 2048
 run:
-  dir: runs/llama3_1_8b
+  output: runs/llama3_1_8b
 cluster:
   use_gpu: true
 training:

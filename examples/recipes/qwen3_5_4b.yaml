@@ -13,7 +13,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 2048
 run:
-  dir: runs/qwen3_5_4b
+  output: runs/qwen3_5_4b
 cluster:
   use_gpu: true
 training:

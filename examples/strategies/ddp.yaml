@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/ddp
+  output: runs/ddp
 training:
   method: full
   strategy: ddp

@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/fsdp
+  output: runs/fsdp
 training:
   method: full
   strategy: fsdp

@@ -7,7 +7,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/offload
+  output: runs/offload
 training:
   method: full
   strategy: deepspeed

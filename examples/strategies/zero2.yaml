@@ -6,7 +6,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/zero2
+  output: runs/zero2
 training:
   method: full
   strategy: deepspeed

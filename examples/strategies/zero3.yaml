@@ -6,7 +6,7 @@ data:
   train: examples/data/identity.json
   max_seq_len: 512
 run:
-  dir: runs/zero3
+  output: runs/zero3
 training:
   method: full
   strategy: deepspeed

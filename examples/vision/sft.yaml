@@ -9,7 +9,7 @@ data:
   eval: runs/vision/questions-1.jsonl
   max_seq_len: 256
 run:
-  dir: runs/vision/sft
+  output: runs/vision/sft
 training:
   method: full
   num_epochs: 6

@@ -86,7 +86,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Task names, or YAML files that define your own tasks (docs/evaluation.md)."""
     task_data: LocalPath | None = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
-    limit: int | None = Field(default=100, ge=1)
+    max_rows: int | None = Field(default=100, ge=1)
     """Maximum number of questions per task."""
 
 
@@ -94,7 +94,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
 
     Example:
-        config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), limit=200)
+        config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), max_rows=200)
     """
 
     model: Location = Field(min_length=1)
@@ -131,7 +131,7 @@ class EvaluateConfig(ActorPlacementConfig):
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""
-    limit: int | None = Field(default=None, ge=1)
+    max_rows: int | None = Field(default=None, ge=1)
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: LocalPath = "runs/evals"
     """Results folder, with one subfolder per model and one JSON Lines file per task."""

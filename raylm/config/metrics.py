@@ -22,7 +22,7 @@ class WandbConfig(BaseConfig):
     login`."""
 
     mode: Literal["online", "offline"] = "online"
-    """`offline` writes to `run.dir`/wandb and sends nothing; `wandb sync` uploads it later."""
+    """`offline` writes to `output`/wandb and sends nothing; `wandb sync` uploads it later."""
     entity: Name | None = None
     """User or team that owns the project. Default: the API key's default entity."""
 
@@ -55,7 +55,7 @@ class MetricsConfig(BaseConfig):
     project: Name = "raylm"
     """W&B project or MLflow experiment."""
     run_name: Name | None = None
-    """Name of the run in trackers and in its report. Default: the last part of `run.dir`."""
+    """Name of the run in trackers and in its report. Default: the last part of `output`."""
     group: Name | None = None
     """Groups related runs. Sets the group in W&B and a `group` tag in MLflow."""
     tags: tuple[Name, ...] = ()

@@ -237,7 +237,7 @@ all:
   load_best_model_at_end: "`export.which=best`"
   metric_for_best_model: "`checkpoint.metric`"
   resume_from_checkpoint: "`training.resume=auto`, or the path to a raylm checkpoint"
-  output_dir: "`run.dir`; the model is saved in its export subfolder"
+  output_dir: "`output`; the model is saved in its export subfolder"
   overwrite_output_dir: "`run.overwrite`"
   seed: "`run.seed`"
   logging_steps: "`metrics.log_interval_steps`"

@@ -23,15 +23,15 @@ Attention = Literal[
 class RunConfig(BaseConfig):
     """Output folder and random seed of a run."""
 
-    dir: Location = Field(default="runs/train", min_length=1)
+    output: Location = Field(default="runs/train", min_length=1)
     """The run's output folder, such as `$SCRATCH/runs/a`. On a cluster, every node needs access to it."""
     storage_path: Location | None = None
-    """Absolute path that a relative `run.dir` is resolved against. Default: the current folder. With a URI such as
+    """Absolute path that a relative `output` is resolved against. Default: the current folder. With a URI such as
     `s3://bucket/runs`, the whole run is stored there, so nodes don't need a shared file system."""
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Random seed for data order, dropout and newly initialized weights."""
     overwrite: bool = False
-    """Delete any earlier run in `run.dir` first. Only files that raylm wrote are deleted."""
+    """Delete any earlier run in `output` first. Only files that raylm wrote are deleted."""
 
 
 class RopeConfig(BaseConfig):

@@ -193,7 +193,7 @@ class SweepConfig(BaseConfig):
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
-    dir: LocalPath = Field(default="runs/sweep", min_length=1)
+    output: LocalPath = Field(default="runs/sweep", min_length=1)
     """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
     space: Space = Field(min_length=1)
     """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
@@ -218,7 +218,7 @@ class SweepConfig(BaseConfig):
     keep: Literal["best", "all"] = "best"
     """Which trials keep their checkpoints."""
     export_best: bool = True
-    """Export the best checkpoint to `dir`/best/export."""
+    """Export the best checkpoint to `output`/best/export."""
 
     _add_mode = model_validator(mode="before")(_add_default_mode)
 

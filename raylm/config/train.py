@@ -97,8 +97,8 @@ class TrainConfig(BaseConfig):
             raise ValueError(
                 "run.overwrite can't be combined with training.resume, which needs the old run. Set run.overwrite=false"
             )
-        if "://" in self.run.dir:
-            raise ValueError("run.dir is a URI. Set run.storage_path to the URI, and run.dir to a name")
+        if "://" in self.run.output:
+            raise ValueError("output is a URI. Set run.storage_path to the URI, and output to a name")
         if self.rollout and "://" in (self.run.storage_path or ""):
             raise ValueError("the rollout section needs a folder that all nodes share. Set run.storage_path to one")
         return self

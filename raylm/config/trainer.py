@@ -106,7 +106,7 @@ class TrainerConfig(BaseConfig):
     """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
     resume: Location | None = None
-    """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `run.dir`."""
+    """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `output`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
     """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
     evals_per_epoch: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
@@ -387,7 +387,7 @@ class ExportConfig(BaseConfig):
     """The exported model folder."""
 
     enabled: bool = True
-    """Write the model to `run.dir`/export when training ends."""
+    """Write the model to `output`/export when training ends."""
     which: Literal["auto", "last", "best"] = "auto"
     """Weights to export: `last` (after the last step) or `best` (see `checkpoint.metric`). `auto`: `best` with
     `training.early_stopping_patience`, else `last`."""

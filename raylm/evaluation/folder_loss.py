@@ -39,13 +39,13 @@ class FolderLoss:
     nll: in nats per token.
     num_rows: rows that were scored.
     num_skipped: rows that could not be scored.
-    limit: the setting `limit` with which `raylm evaluate` reads the same rows; None for all rows.
+    max_rows: the setting with which `raylm evaluate` reads the same rows; None for all rows.
     """
 
     nll: float
     num_rows: int
     num_skipped: int
-    limit: int | None
+    max_rows: int | None
 
 
 def measure_loss(folder: Path, config: EvaluateConfig) -> FolderLoss:

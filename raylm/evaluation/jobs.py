@@ -64,7 +64,7 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
         if task.code and not config.allow_code:
             problem = f"{name} runs model-generated code."
             raise ConfigError("allow_code", problem, "Set allow_code=true if you trust the model (docs/evaluation.md).")
-        task, files, questions = read_task(name, task, config.task_data, config.limit)
+        task, files, questions = read_task(name, task, config.task_data, config.max_rows)
         if task.code:
             check_tests_can_fail(name, questions)
         jobs.append(Job(name, files, questions, task))
@@ -77,7 +77,7 @@ def read_dataset_jobs(config: EvaluateConfig) -> list[Job]:
     num_files = 0
     for source in config.data:
         files = list_files([source], "the data setting")
-        source_rows = read_source_rows(files, config.limit)
+        source_rows = read_source_rows(files, config.max_rows)
         if config.rewards:
             jobs.append(_build_generative_job(config, source, files, source_rows))
             continue

@@ -309,7 +309,7 @@ def _open_result_log(config: EvaluateConfig, model: str, folder: Path, job: Job)
     """Opens the results of a task. Raises RunDirError if they belong to another version of the model or the task."""
     fingerprint = fingerprint_inference(BaseConfig(), [strip_url_secrets(model)], job.files)
     relevant_settings = {
-        "limit",
+        "max_rows",
         "template",
         "chat_template_kwargs",
         "role_map",

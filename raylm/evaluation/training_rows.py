@@ -38,7 +38,7 @@ class EvaluatedRows:
 
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
-    """Returns all questions for each of a training run's tasks, ignoring `limit`, or the error from reading them.
+    """Returns all questions for each of a training run's tasks, ignoring `max_rows`, or the error from reading them.
     Raises RaylmError for an unknown task."""
     rows: dict[str, list[ComparedRow] | RaylmError] = {}
     for name, task in load_tasks(config.tasks, folder=config.task_data).items():

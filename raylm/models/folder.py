@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _RUNS = "runs/"
-"""Folder of runs in the default of `run.dir`."""
+"""Folder of runs in the default of `output`."""
 _EXPORTS = ("export", "best/export")
 """The exported model's subfolder in a run directory and in a sweep directory."""
 _CONVERSION = "v3"

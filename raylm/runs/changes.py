@@ -17,7 +17,7 @@ from raylm.utils.imports import remove_fingerprint
 
 SAME_STEPS = (
     # Output and evaluation
-    "run.dir|storage_path|overwrite",
+    "run.output|storage_path|overwrite",
     "checkpoint|export|metrics|evaluation",
     "data.eval",
     "training.eval_*|evals_per_epoch|early_stopping_patience",

@@ -247,10 +247,10 @@ def _delete(paths: Iterable[AnyPath]) -> None:
 def locate_run_dir(config: TrainConfig) -> Path:
     """Returns the absolute path of the run directory.
 
-    Raises RunDirError for a relative `run.dir` in a Ray job without `run.storage_path`, because the working directory
+    Raises RunDirError for a relative `output` in a Ray job without `run.storage_path`, because the working directory
     of a job is temporary.
     """
-    path = Path(config.run.dir).expanduser()
+    path = Path(config.run.output).expanduser()
     if path.is_absolute():
         return path
     if config.run.storage_path and get_scheme(config.run.storage_path):
@@ -262,13 +262,13 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    check_shared_folder(config.run.dir, "run.dir", "Use an absolute path, or set run.storage_path.")
+    check_shared_folder(config.run.output, "output", "Use an absolute path, or set run.storage_path.")
     return Path.cwd() / path
 
 
 def resolve_storage_uri(config: TrainConfig) -> str | None:
     """Returns the URI of the results in object storage, or None if `run.storage_path` is not a URI. Raises
-    RunDirError if `run.dir` is not relative to it."""
+    RunDirError if `output` is not relative to it."""
     storage = config.run.storage_path
     if not storage or not get_scheme(storage):
         return None
@@ -276,9 +276,9 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
     base = _get_local_base(storage)
     if not path.is_relative_to(base):
         raise RunDirError(
-            "run.dir",
-            f"{config.run.dir} is not relative to {format_path(storage)}.",
-            "Set run.dir to a name, such as run-1.",
+            "output",
+            f"{config.run.output} is not relative to {format_path(storage)}.",
+            "Set output to a name, such as run-1.",
         )
     return join_url(storage, path.relative_to(base).as_posix())
 
@@ -297,7 +297,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     run = RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))
     path = run.store
     if path.is_file():
-        raise RunDirError(str(path), "is a file.", "Choose another run.dir.")
+        raise RunDirError(str(path), "is a file.", "Choose another output.")
     names = {entry.name for entry in path.glob("*")}
     if not names:
         return run
@@ -305,7 +305,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
         raise RunDirError(
             str(path),
             "is not empty and not a raylm run directory.",
-            "Choose another run.dir.",
+            "Choose another output.",
         )
     if _DELETING in names:
         return run
@@ -316,7 +316,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
         raise RunDirError(
             str(path),
             "contains another run.",
-            "Choose another run.dir, continue it with training.resume=auto, or replace it with run.overwrite=true.",
+            "Choose another output, continue it with training.resume=auto, or replace it with run.overwrite=true.",
         )
     _check_inputs(config, path)
     return run
@@ -344,7 +344,7 @@ def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
                 raise RunDirError(
                     str(run_dir),
                     f"contains {format_path(name)}, which this run reads and would delete.",
-                    "Choose another run.dir, or move the file.",
+                    "Choose another output, or move the file.",
                 )
 
 
@@ -418,7 +418,7 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     were kept, training from the run's config.yaml would overwrite its results."""
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
     if config.run.storage_path:  # the working copy's path differs between machines
-        settings["run"]["dir"] = config.run.dir.removeprefix(f"{_get_local_base(config.run.storage_path)}/")
+        settings["run"]["output"] = config.run.output.removeprefix(f"{_get_local_base(config.run.storage_path)}/")
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

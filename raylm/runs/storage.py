@@ -94,7 +94,7 @@ def take_over(run: RunDir) -> None:
     for name in (ATTEMPTS_FILE, EVENTS_FILE, METRICS_FILE):
         stored, restored = (file.is_file() and file.read_bytes() for file in (run.store / name, run.path / name))
         if stored != restored:
-            remedy = "Stop that job and start again, or choose another run.dir."
+            remedy = "Stop that job and start again, or choose another output."
             raise RunDirError(str(run.store), "was changed by another job while this one was starting.", remedy)
     (run.store / MARKER).write_bytes(run.token.encode())
 
@@ -103,7 +103,7 @@ def check_ownership(run: RunDir) -> None:
     """Raises RunDirError if a newer attempt has taken over from this one."""
     marker = run.store / MARKER
     if run.uri and run.token and not (marker.is_file() and marker.read_text() == run.token):
-        raise RunDirError(str(run.store), "was deleted or taken over by a newer job.", "Give each job its own run.dir.")
+        raise RunDirError(str(run.store), "was deleted or taken over by a newer job.", "Give each job its own output.")
 
 
 @contextmanager

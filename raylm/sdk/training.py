@@ -53,7 +53,7 @@ def train(
         ConfigError: A setting is unknown or invalid, or conflicts with another.
         DataError: A dataset cannot be read, or too many rows cannot be used.
         ModelError: The model cannot be loaded, or doesn't match the settings.
-        RunDirError: `run.dir` cannot be written, or belongs to another run.
+        RunDirError: `output` cannot be written, or belongs to another run.
         CheckpointError: The checkpoint to resume from is corrupt, or was saved with different settings.
         ClusterError: The cluster cannot be reached, or lacks resources.
         TrainingError: The run cannot continue, for example because the loss is not finite.
@@ -143,7 +143,7 @@ def sweep(
 
     Raises:
         ConfigError: A sweep or trial setting is invalid.
-        RunDirError: `dir` cannot be written, or belongs to another sweep.
+        RunDirError: `output` cannot be written, or belongs to another sweep.
         ClusterError: The cluster cannot be reached, or has no room for a trial.
 
     Example:

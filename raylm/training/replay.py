@@ -154,7 +154,7 @@ def _redirect_output(config: TrainConfig, run: RunDir, folder: Path, resume: str
     resume: the checkpoint to start from. Online training reads the recorded rollouts of `run`.
     """
     changes: dict[str, Any] = {
-        "run.dir": str(folder),
+        "run.output": str(folder),
         "run.storage_path": None,
         "training.resume": resume,
         "training.max_time_s": None,

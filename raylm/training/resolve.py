@@ -68,7 +68,7 @@ def resolve(
     """
     config = make_paths_absolute(config)
     check_settings(config)
-    run = RunDir(Path(config.run.dir), uri=resolve_storage_uri(config))
+    run = RunDir(Path(config.run.output), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
         config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
     earlier = find_resumed_attempt(config, run)
@@ -119,8 +119,8 @@ def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     """Returns the configuration for workers on any node: `make_inputs_absolute`, and the run directory's location.
-    Raises RunDirError, for example for a relative `run.dir` in a Ray job."""
-    run = config.run.model_copy(update={"dir": str(locate_run_dir(config))})
+    Raises RunDirError, for example for a relative `output` in a Ray job."""
+    run = config.run.model_copy(update={"output": str(locate_run_dir(config))})
     return make_inputs_absolute(config).model_copy(update={"run": run})
 
 

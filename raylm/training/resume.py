@@ -27,7 +27,7 @@ from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
-_START_AGAIN = "Choose a new run.dir, or start over from the base model: run.overwrite=true training.resume=null."
+_START_AGAIN = "Choose a new output, or start over from the base model: run.overwrite=true training.resume=null."
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class ResumePoint:
         """Raises CheckpointError if a run with these stored settings and inputs wouldn't continue the earlier one."""
         earlier = self.history[-1] if self.history else self.unsaved
         if earlier and (changes := earlier.compare(settings, fingerprint)):
-            remedy = "Undo these changes, or start over with training.resume=null and a new run.dir."
+            remedy = "Undo these changes, or start over with training.resume=null and a new output."
             if earlier.version != __version__:
                 remedy += f" If you changed nothing, continue with raylm {earlier.version}, which the run used."
             raise CheckpointError(str(self.checkpoint or run.store), f"can't be resumed: {'; '.join(changes)}.", remedy)
@@ -106,7 +106,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         raise CheckpointError(
             format_path(str(location)),
             f"{run.store} has its own checkpoints (newest: {newest.name}), which would get mixed with this run's.",
-            "Choose a new run.dir, or set training.resume=auto to resume from the newest one.",
+            "Choose a new output, or set training.resume=auto to resume from the newest one.",
         )
     origin = hide_secrets(config.training.resume) if location else None
     unsaved = _check_without_checkpoint(run, origin)

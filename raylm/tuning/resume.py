@@ -22,7 +22,7 @@ _MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_b
 
 def check_same_sweep(original: SweepConfig, resumed: SweepConfig, where: str) -> None:
     """Raises ConfigError with every change that would make it a different sweep."""
-    if changes := list_changes(_normalize(original), _normalize(resumed), (*_MAY_CHANGE, "dir")):
+    if changes := list_changes(_normalize(original), _normalize(resumed), (*_MAY_CHANGE, "output")):
         remedy = f"Undo these changes, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}."
         raise ConfigError(where, f"can't be resumed: {'; '.join(changes)}.", remedy)
 

@@ -115,12 +115,12 @@ def _check_unused(sweep_dir: Path) -> None:
         return
     if not (sweep_dir / MARKER).is_file():
         if not sweep_dir.is_dir() or any(sweep_dir.iterdir()):
-            raise RunDirError(str(sweep_dir), "is not empty and contains no sweep.", "Choose another dir.")
+            raise RunDirError(str(sweep_dir), "is not empty and contains no sweep.", "Choose another output.")
     elif any(sweep_dir.glob("trials/*")):
         raise RunDirError(
             str(sweep_dir),
             "contains another sweep.",
-            f"Choose another dir, or continue it with raylm sweep --resume {sweep_dir}.",
+            f"Choose another output, or continue it with raylm sweep --resume {sweep_dir}.",
         )
 
 
@@ -150,8 +150,8 @@ def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_fail
 
 
 def _locate_new_sweep(config: SweepConfig) -> Path:
-    check_shared_folder(config.dir, "dir")
-    sweep_dir = Path(os.path.abspath(Path(config.dir).expanduser()))
+    check_shared_folder(config.output, "output")
+    sweep_dir = Path(os.path.abspath(Path(config.output).expanduser()))
     _check_unused(sweep_dir)
     return sweep_dir
 

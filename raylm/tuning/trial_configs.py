@@ -33,7 +33,7 @@ from raylm.utils.ray_jobs import make_job_paths_relative
 
 logger = logging.getLogger(__name__)
 
-MANAGED_SETTINGS = ("run.dir", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
+MANAGED_SETTINGS = ("run.output", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """The settings that define each kind of metric."""
@@ -143,7 +143,7 @@ class TrialConfigs:
                 "Set gpus_per_worker=1.",
             )
         managed = {
-            "run.dir": str(self.trial_dir(number)),
+            "run.output": str(self.trial_dir(number)),
             "run.storage_path": None,
             "run.overwrite": False,
             "export.enabled": False,

@@ -18,7 +18,7 @@ print(web.urlopen(request, timeout=120).read().decode())
 def train_command(run_dir: str, *options: str) -> list[str]:
     """Returns a full fine-tuning of the tiny model by two workers, which need a host each with 2 or 3 CPUs."""
     command = ["raylm", "train", "examples/tiny.yaml", "model.path=/mnt/model", "data.train=/mnt/data.json"]
-    command += ["data.max_seq_len=64", "training.method=full", "lora=null", f"run.dir={run_dir}"]
+    command += ["data.max_seq_len=64", "training.method=full", "lora=null", f"output={run_dir}"]
     command += ["optimizer.learning_rate=1e-3", "schedule.warmup_steps=0"]
     return [*command, "training.global_batch_size=2", "cluster.num_workers=2", "cluster.cpus_per_worker=2", *options]
 

@@ -31,7 +31,7 @@ REPORT = {
     [
         ({"error": "no answer"}, True, "h1 can't run tasks: no answer. Submit this check as a Ray job"),
         ({"storage": "is not the same folder as on the driver"}, True, "Mount the same file system"),
-        ({"free": GIB // 2}, True, "run.dir has less than 1 GiB free"),
+        ({"free": GIB // 2}, True, "output has less than 1 GiB free"),
         ({"tmp_used": 0.96}, True, "is almost full"),
         (
             {"versions": {**REPORT["versions"], "torch": "2.12.0"}},
@@ -51,7 +51,7 @@ def test_each_fault_says_what_to_do(changes: dict[str, Any], is_serious: bool, t
 
 
 def test_one_machine_is_ready(ray_cluster: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert check.main([f"run.dir={tmp_path / 'new'}"]) == 0
+    assert check.main([f"output={tmp_path / 'new'}"]) == 0
     output = capsys.readouterr().out
     assert "gloo all-reduce, 1 rank on 1 node: skipped" in output
     assert "1 node, 0 faults" in output

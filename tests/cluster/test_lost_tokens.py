@@ -50,7 +50,7 @@ def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one
     """The head has no CPUs, so the worker of Ray Train is on one of the two other nodes, and is lost with it or not."""
     shutil.copytree(tiny_model_dir, tmp_path / "model")
     write_mix(tmp_path, 16_000, min_words=53)
-    undisturbed = in_process.train(json.loads(format_settings(tmp_path)), {"run.dir": str(tmp_path / "run")})
+    undisturbed = in_process.train(json.loads(format_settings(tmp_path)), {"run.output": str(tmp_path / "run")})
     assert undisturbed.data["num_windows"] >= 5
     expected = read_steps(tmp_path / "run")
     three = hosts(3)
@@ -58,7 +58,7 @@ def test_a_run_that_loses_the_tokenizing_node_has_the_rows_of_an_undisturbed_one
     (three.shared / "run.yaml").write_text(format_settings(Path("/mnt")))
     three.start_ray(0, 2, 2, options=NO_DASHBOARD)
     run = three.shared / "run"
-    options = ["run.dir=/mnt/run", "data.cache=false", f"cluster.address={ADDRESS}"]
+    options = ["output=/mnt/run", "data.cache=false", f"cluster.address={ADDRESS}"]
     job = three.start("h1", "raylm", "train", "/mnt/run.yaml", *options)
     lost = lose_tokenizing_node(three, lambda: job.poll() is not None)
     output, _ = job.communicate(timeout=600)

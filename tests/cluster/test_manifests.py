@@ -98,7 +98,7 @@ def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
     for pod in _pods(manifest):
         assert {"name": STOP_WAIT_VARIABLE, "value": "600"} in pod["containers"][0]["env"]
         [mount] = pod["containers"][0]["volumeMounts"]
-        assert config.run.dir.startswith(mount["mountPath"])
+        assert config.run.output.startswith(mount["mountPath"])
     storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
     claims = {volume["persistentVolumeClaim"]["claimName"] for pod in _pods(manifest) for volume in pod["volumes"]}
     assert claims == {storage["metadata"]["name"]}

@@ -48,7 +48,7 @@ class Killer(Callback):
                 os.kill(os.getpid(), signal.SIGKILL)
             yield from chunks
 
-        if run.strategy.rank == 1 and pathlib.Path(run.config.run.dir).name == "killed" and run.step == 0:
+        if run.strategy.rank == 1 and pathlib.Path(run.config.run.output).name == "killed" and run.step == 0:
             shard.serialize_shard = die_in_step_6
 """
 SETTINGS = (

@@ -34,11 +34,11 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     sweep = {"base": base, "space": {"training.num_epochs": {"choice": [9, 0.125]}}, "search": "grid"}
     (three.shared / "sweep.yaml").write_text(json.dumps(sweep))
     three.start_ray(1, 2, 2, options=NO_DASHBOARD)
-    code, output = three.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/tmp/sweep")
+    code, output = three.run("h1", "raylm", "sweep", "/mnt/sweep.yaml", "output=/tmp/sweep")
     assert code == 2, output
     assert "/tmp/sweep is not the same folder on h2, h3" in output
 
-    driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "dir=/mnt/sweep", "max_concurrent_trials=1")
+    driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "output=/mnt/sweep", "max_concurrent_trials=1")
     folder = three.shared / "sweep"
     run = folder / "trials/0000"
     wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 52, "it has reported", timeout_s=600)

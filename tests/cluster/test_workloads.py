@@ -47,7 +47,7 @@ def test_a_worker_trains_with_an_engine_on_another_host(three: Hosts) -> None:
             "max_tokens": 8,
             "label_selector": {"role": "head"},
         },
-        "run": {"dir": "/mnt/run"},
+        "run": {"output": "/mnt/run"},
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "cluster": {"num_workers": 1, "cpus_per_worker": 2},
     }
@@ -72,12 +72,12 @@ def test_a_run_directory_that_is_not_shared_is_refused(three: Hosts) -> None:
     """h2 lacks the folder, and h3 has an unrelated run at the same path."""
     assert three.run("h3", "sh", "-c", "mkdir /root/old && touch /root/old/.raylm-run")[0] == 0
     output = run_refused(three, *train_command("/root/old"))
-    assert "run.dir: /root/old is not the same folder on h2, h3, or is read-only" in output
+    assert "output: /root/old is not the same folder on h2, h3, or is read-only" in output
 
 
 def test_the_cluster_check_finds_an_unshared_folder(three: Hosts) -> None:
-    output = run_refused(three, "python", "-m", "cluster.check", "run.dir=/root/runs")
-    assert "fault: h2: run.dir is not the same folder as on the driver" in output
+    output = run_refused(three, "python", "-m", "cluster.check", "output=/root/runs")
+    assert "fault: h2: output is not the same folder as on the driver" in output
     assert "gloo all-reduce, 3 ranks on 3 nodes" in output
     assert "GB/s bus bandwidth" in output
 

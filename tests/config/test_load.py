@@ -253,17 +253,17 @@ def test_missing_keys_and_files(tmp_path: Path) -> None:
 def test_paths_can_contain_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCRATCH", "/fast")
     settings = [
-        "run.dir=$SCRATCH/a",
+        "output=$SCRATCH/a",
         "data.train=${SCRATCH}/b.json",
         "data.cache=$SCRATCH/c",
         "run.storage_path=s3://$SCRATCH",
     ]
     config = load_config(TrainConfig, BASE, [*settings, "data.template=$SCRATCH {input_text}"])
-    assert (config.run.dir, config.data.train[0].path, config.data.cache) == ("/fast/a", "/fast/b.json", "/fast/c")
+    assert (config.run.output, config.data.train[0].path, config.data.cache) == ("/fast/a", "/fast/b.json", "/fast/c")
     assert (config.run.storage_path, config.data.template) == ("s3:///fast", "$SCRATCH {input_text}")
     assert load_config(GenerateConfig, {"model": "$SCRATCH/m", "prompts": ["$SCRATCH"]}).model == "/fast/m"
-    with pytest.raises(ConfigError, match=r"run\.dir: the environment variable \$SCRATSH is not set"):
-        load_config(TrainConfig, BASE, ["run.dir=$SCRATSH/a"])
+    with pytest.raises(ConfigError, match=r"output: the environment variable \$SCRATSH is not set"):
+        load_config(TrainConfig, BASE, ["output=$SCRATSH/a"])
 
 
 def test_sections_are_frozen() -> None:

@@ -43,7 +43,7 @@ def test_every_key_of_a_file_is_in_one_of_the_two_lists(tool: str, text: str, tm
     assert last.startswith(get_page_path(tool))
 
 
-@pytest.mark.parametrize("override", ["run.dir=a", "model.path=m", "data.train=a", "optimizer.learning_rate=1e-4"])
+@pytest.mark.parametrize("override", ["output=a", "model.path=m", "data.train=a", "optimizer.learning_rate=1e-4"])
 def test_overrides_do_not_change_the_message(override: str, tmp_path: Path) -> None:
     text = "{base_model: m, optimizer: adamw_torch}"
     assert refusal(text, tmp_path, override) == refusal(text, tmp_path)

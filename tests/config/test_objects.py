@@ -216,7 +216,7 @@ def test_each_setting_treats_a_path_as_its_text() -> None:
                 assert validate(section_class, name, wrap(OtherPath())) == expected, (section_class, name)
                 if text in repr(expected):
                     accepted.add(f"{section_class.__name__}.{name}")
-    assert {"ModelConfig.path", "DataConfig.train", "RunConfig.dir", "ServeConfig.api_key_file"} <= accepted
+    assert {"ModelConfig.path", "DataConfig.train", "RunConfig.output", "ServeConfig.api_key_file"} <= accepted
 
 
 def test_paths_work_where_settings_are_read_before_their_validation(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ def test_a_users_fault_is_one_line_and_exit_code_2(config: Path, run_here: Run, 
     assert "unrecognized arguments: --bogus" in run_here("config", "show", str(config), "--bogus").stderr
     nested = run_here("config", "show", str(config), "--json", "data.train=[{path: a.json, wieght: 2}]")
     assert nested.stderr == f"error: {config}: unknown key data.train.0.wieght. Did you mean data.train.weight?\n"
-    absent = run_here("train", str(config), "data.train=absent.json", f"run.dir={tmp_path}/run")
+    absent = run_here("train", str(config), "data.train=absent.json", f"output={tmp_path}/run")
     assert absent.returncode == 2
     assert absent.stderr.splitlines()[-1].startswith("error: absent.json: there is no such file or folder.")
 

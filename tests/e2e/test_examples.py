@@ -42,7 +42,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.integration
 def test_an_example_would_start(path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
-    overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
+    overrides = {"model.path": str(tiny), "run.output": str(tmp_path / "run"), "data.cache": False}
     example = load_config(TrainConfig, path)
     if example.training.method == "lisa":
         overrides["model.path"] = str(build_model(tmp_path / "model", num_blocks=2))
@@ -63,7 +63,7 @@ def test_the_tools_example_would_start_only_with_a_template_that_shows_tools(
     tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
-    overrides = {"model.path": str(tiny), "run.dir": str(tmp_path / "run"), "data.cache": False}
+    overrides = {"model.path": str(tiny), "run.output": str(tmp_path / "run"), "data.cache": False}
     config = load_config(TrainConfig, TOOLS, overrides)
     assert config.rollout
     calculator = inspect_agent(config.rollout)  # the trial import takes seconds, so both checks share it
@@ -94,7 +94,7 @@ def test_each_method_and_strategy_has_one() -> None:
     assert {config.strategy for config in configs} >= {"single", "ddp", "fsdp", "deepspeed"}
     assert {config.deepspeed.stage for config in configs if config.strategy == "deepspeed"} == {2, 3}
     assert any(config.deepspeed.offload_param for config in configs)
-    assert len({config.run.dir for config in configs}) == len(configs)
+    assert len({config.run.output for config in configs}) == len(configs)
 
 
 WEEK = "How many days are in a week?"

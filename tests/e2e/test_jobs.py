@@ -177,7 +177,7 @@ def test_each_file_in_jobs_has_a_test() -> None:
 
 def test_train_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    settings = [f"model.path={tiny_model_dir}", f"run.dir={run_dir}", "training.max_steps=3"]
+    settings = [f"model.path={tiny_model_dir}", f"output={run_dir}", "training.max_steps=3"]
     job = submit("train_dataset", "tickets.csv", *settings)
     assert job.returncode == 0, job.stdout[-4000:]
     assert re.search(r"strategy +deepspeed.*\n +workers +2 on CPU", job.stdout), job.stdout
@@ -194,7 +194,7 @@ def test_train_runs_as_a_job(
     from ray.train import Checkpoint
 
     run_dir = tmp_path / "run"
-    settings = [f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64", f"run.dir={run_dir}"]
+    settings = [f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64", f"output={run_dir}"]
     job = submit(
         "train",
         "tiny.yaml",
@@ -235,7 +235,7 @@ def test_a_stopped_training_continues(jobs: OwnFolderJobs, tiny_model_dir: Path,
     run_dir = tmp_path / "run"
     marker = tmp_path / "in-step-3"
     command = ["train", "tiny.yaml", f"model.path={tiny_model_dir}", "data.train=train.json", "data.max_seq_len=64"]
-    command += [f"run.dir={run_dir}", "training.resume=auto", "training.callbacks=[long_step.py:LongStep]"]
+    command += [f"output={run_dir}", "training.resume=auto", "training.callbacks=[long_step.py:LongStep]"]
     command += ["training.global_batch_size=2", "training.num_epochs=9", "training.max_steps=12"]
     command += ["checkpoint.interval_steps=2", "checkpoint.keep_last=1", "checkpoint.asynchronous=false"]
     jobs.start(*command, stop_wait_s=600)
@@ -257,13 +257,13 @@ def test_a_stopped_training_continues(jobs: OwnFolderJobs, tiny_model_dir: Path,
 
 
 def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
-    job = submit("train", "tiny.yaml", "run.dir=relative")
+    job = submit("train", "tiny.yaml", "output=relative")
     assert job.returncode != 0
     assert "is a relative path, but a Ray job runs in a temporary folder" in job.stdout
 
 
 def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
-    """The base has no `run.dir`, so it has the default, which is relative."""
+    """The base has no `output`, so it has the default, which is relative."""
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))
     folder = tmp_path / "sweep"
     assert result_of(submit("sweep", str(file), "budget.trials=1", "--json"))["states"] == {"finished": 1}

@@ -68,15 +68,15 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     quantized_bytes = {}
     if serve.adapter:
         original, pattern, num_bytes = PUBLISHED_4_BIT[server.model]
-        assert (original, Path(serve.adapter)) == (config.model.path, RunDir(Path(config.run.dir)).adapter)
+        assert (original, Path(serve.adapter)) == (config.model.path, RunDir(Path(config.run.output)).adapter)
         quantized_bytes = {key: num_bytes for key in sizes if re.search(pattern, key)}
     elif exports:
         assert [(export.model, export.quantize) for export in exports] == [
-            (config.run.dir, [server.model, "type=int4"])
+            (config.run.output, [server.model, "type=int4"])
         ]
         quantized_bytes = {f"{layer}.weight": INT4_BYTES for layer in find_linear_layers(model)}
     else:
-        assert server.model == config.run.dir
+        assert server.model == config.run.output
     weights = sum(size * quantized_bytes.get(key, 2) for key, size in sizes.items())
     reserved = _count_state_bytes(model, server)
     if serve.adapter and "lora_target_modules" not in server.engine:

@@ -119,7 +119,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     run = tmp_path / "mine"
     data = {"train": str(file), "eval_ratio": 0.3, "max_seq_len": 256, "system": "Be nice."}
     training = {"num_epochs": 1, "global_batch_size": 8, "precision": "fp32"}
-    settings = {**PLAIN_FULL, "model.path": str(tiny_model_dir), "run.dir": str(run), "metrics.report_to": []}
+    settings = {**PLAIN_FULL, "model.path": str(tiny_model_dir), "run.output": str(run), "metrics.report_to": []}
     in_process.train({**settings, "data": data, "training": training})
     texts = (run / "held-out.jsonl").read_text().splitlines()
     held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]

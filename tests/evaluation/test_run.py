@@ -152,7 +152,7 @@ def test_mistakes_are_reported_before_a_model_is_loaded(
 
 
 def test_results_of_another_task_are_replaced_only_on_request(tiny_model_dir: Path, task: Path, tmp_path: Path) -> None:
-    config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals"), "limit": 3}
+    config = {"model": str(tiny_model_dir), "tasks": str(task), "output": str(tmp_path / "evals"), "max_rows": 3}
     raylm.evaluate(config)
     task.write_text(task.read_text().replace("{{ q }}", "{{ q }} why?"))
     with pytest.raises(RunDirError, match=r"prompt was .* and is .* Set overwrite=true to replace them"):
@@ -184,7 +184,7 @@ def test_folders_without_a_language_model_are_refused_before_anything_is_written
     (folder / file).write_text(json.dumps(read_json(folder / file) | content))
     if is_written:
         task.write_text(task.read_text().replace("choices: c,", ""))
-    config = {"model": str(folder), "against": str(tiny_model_dir), "tasks": str(task), "limit": 1}
+    config = {"model": str(folder), "against": str(tiny_model_dir), "tasks": str(task), "max_rows": 1}
     with pytest.raises(ModelError, match=problem):
         raylm.evaluate(config, {"output": str(tmp_path / "evals")})
     assert not (tmp_path / "evals").exists()

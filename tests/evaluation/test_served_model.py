@@ -292,4 +292,4 @@ def test_a_pattern_that_never_matches_is_an_error(url: str, settings: dict[str, 
     file = tmp_path / "tasks.yaml"
     file.write_text(json.dumps({"tasks": {"mine": {**task, "pattern": "nothing like this"}}}))
     with pytest.raises(DataError, match="no completion matches the pattern for task mine"):
-        raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "limit": 2})
+        raylm.evaluate({"model": f"{url}#echo", "tasks": str(file), "output": settings["output"], "max_rows": 2})

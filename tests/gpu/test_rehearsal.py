@@ -426,7 +426,7 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
         mock.patch("raylm.training.run.find_resources", return_value=Resources(use_gpu=True)),
     ):
         for name in ("first", "second"):
-            in_process.train(settings, {"run.dir": folder / name, "export.enabled": False})
+            in_process.train(settings, {"run.output": folder / name, "export.enabled": False})
             release_freed_memory()
             losses.append(
                 [line["train/loss"] for line in read_metrics(folder / name) if "memory/device_peak_gib" in line]

@@ -30,7 +30,7 @@ def write_sweep(folder: Path, model: Path, data: Path, evaluation: Path, **setti
             },
             "schedule": {"name": "constant"},
         },
-        "dir": str(folder / "sweep"),
+        "output": str(folder / "sweep"),
         "space": {"optimizer.learning_rate": {"loguniform": [1e-5, 3e-2]}},
         "max_concurrent_trials": 2,
         "export_best": False,

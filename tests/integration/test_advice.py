@@ -79,10 +79,10 @@ def test_a_run_that_starts_from_the_diverged_checkpoint_of_another(config: Train
     """The checkpoint is not this run's, so the advice must not be to delete it."""
     with pytest.raises(TrainingError):
         train(config, ["optimizer.learning_rate=1e30", "checkpoint.interval_steps=1"])
-    branch = [f"training.resume={tmp_path}/run/checkpoints/step-00000001", f"run.dir={tmp_path}/branch"]
-    with pytest.raises(TrainingError, match=r"start in a new run\.dir, from an older checkpoint .* or the base model"):
+    branch = [f"training.resume={tmp_path}/run/checkpoints/step-00000001", f"output={tmp_path}/branch"]
+    with pytest.raises(TrainingError, match=r"start in a new output, from an older checkpoint .* or the base model"):
         train(config, branch)
-    assert train(config, [f"run.dir={tmp_path}/new"]).steps == NUM_STEPS
+    assert train(config, [f"output={tmp_path}/new"]).steps == NUM_STEPS
 
 
 @pytest.mark.parametrize("step", [1, 3])
@@ -108,7 +108,7 @@ def test_a_damaged_checkpoint(config: TrainConfig, keep_last: int) -> None:
     """If it was the only one, the next error says how to start again."""
     with pytest.raises(ZeroDivisionError):
         train(config, [f"checkpoint.keep_last={keep_last}"], callbacks=[Fails(5, ZeroDivisionError())])
-    (file,) = Path(config.run.dir).glob("checkpoints/step-00000004/*.safetensors")
+    (file,) = Path(config.run.output).glob("checkpoints/step-00000004/*.safetensors")
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with pytest.raises(RaylmError, match=r"is damaged.*Delete the folder") as caught:
         train(config, ["training.resume=auto"])

@@ -149,7 +149,7 @@ class Case:
         self._result: TrainResult | None = None
 
     def train(self, run_dir: Path, **training: Any) -> TrainResult:
-        settings = {**self.settings, "run.dir": str(run_dir)}
+        settings = {**self.settings, "run.output": str(run_dir)}
         settings |= self.define_objects()
         settings |= {
             "data.train": str(self.data),

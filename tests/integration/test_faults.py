@@ -60,9 +60,9 @@ def _freeze_rank_1(run_dir: Path) -> list[int]:
 
 def test_a_frozen_rank_is_named_and_the_run_goes_on(settings: dict[str, Any], tmp_path: Path) -> None:
     """SIGSTOP has the same effect as a device that hangs: the process exists, but does nothing."""
-    whole = in_process.train(settings, {"run.dir": str(tmp_path / "whole"), "cluster.num_workers": 1})
+    whole = in_process.train(settings, {"run.output": str(tmp_path / "whole"), "cluster.num_workers": 1})
     frozen = _freeze_rank_1(tmp_path / "run")
-    raylm.train(settings, {"run.dir": str(tmp_path / "run")})
+    raylm.train(settings, {"run.output": str(tmp_path / "run")})
     assert f"rank 1 (process {frozen[0]} on " in (tmp_path / "run" / "stuck.txt").read_text()
     np.testing.assert_allclose(_losses(tmp_path / "run"), _losses(Path(whole.run_dir)), rtol=1e-4)
     assert not psutil.pid_exists(frozen[0]), "nothing stays behind"
@@ -70,7 +70,7 @@ def test_a_frozen_rank_is_named_and_the_run_goes_on(settings: dict[str, Any], tm
 
 def test_an_error_of_one_rank_ends_all_ranks(settings: dict[str, Any], tmp_path: Path) -> None:
     """Only rank 0 checks the damaged file. Rank 1 waits for it in a collective, which could take half an hour."""
-    run = {"run.dir": str(tmp_path / "run"), "training.max_steps": 1}
+    run = {"run.output": str(tmp_path / "run"), "training.max_steps": 1}
     in_process.train(settings, {**run, "cluster.num_workers": 1})
     (damaged,) = (tmp_path / "run").glob("checkpoints/step-*/state-00000-of-00001.safetensors")
     content = bytearray(damaged.read_bytes())

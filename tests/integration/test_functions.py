@@ -49,7 +49,7 @@ def test_a_run_resumes_only_with_its_function_and_notices_a_change(
     run = tmp_path / "run"
     notebook = run_cells(CELL)
     objects = {"objective.function": notebook["loss"], "training.callbacks": [notebook["LogProcess"]]}
-    result = in_process.train(settings, {"run.dir": run, **objects})
+    result = in_process.train(settings, {"run.output": run, **objects})
     assert result.metrics["train/loss"] == pytest.approx(7)
     assert "my/process" in result.metrics
     assert "were Python objects" in (run / "export/README.md").read_text()

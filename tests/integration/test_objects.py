@@ -59,7 +59,7 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
         "data.train": [shuffled, weighted],
         "data.eval": [ROWS[:3], pd.DataFrame(ROWS[3:6])],
         "checkpoint": {"interval_steps": 2, "keep_last": 2},
-        "run.dir": str(run),
+        "run.output": str(run),
     }
     result = raylm.train(settings)
     assert {"eval/eval-0/loss", "eval/eval-1/loss"} <= result.metrics.keys()
@@ -77,7 +77,7 @@ def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_copy(tiny_model
         assert f"user\n{prompts[int(line) - 1]}<|im_end|>" in explained.text
 
     branch = tmp_path / "branch"
-    from_checkpoint = {"run.dir": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
+    from_checkpoint = {"run.output": str(branch), "training.resume": str(run / "checkpoints/step-00000002")}
     with pytest.raises(CheckpointError, match=r"data\.train\.0: differs in rows.* the path of this copy"):
         in_process.train(settings, from_checkpoint | {"data.train": [ray.data.from_items(ROWS[:2]), weighted]})
     in_process.train(settings, from_checkpoint | {"data.train": [str(copy), weighted]})
@@ -162,7 +162,7 @@ def test_another_machine_resumes_with_the_copy_in_object_storage(
         **PLAIN_FULL,
         **TRAINING,
         "model.path": str(tiny_model_dir),
-        "run": {"dir": "one", "storage_path": storage},
+        "run": {"output": "one", "storage_path": storage},
     }
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "first"))
     in_process.train(settings, {"data.train": ray.data.from_items(ROWS).random_shuffle(), "training.max_steps": 2})

@@ -52,7 +52,7 @@ def settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
             "max_tokens": 8,
             "temperature": 0.8,
         },
-        "run.dir": str(folder / "run"),
+        "run.output": str(folder / "run"),
         "training": {"max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "training.micro_batch_tokens": 128,
         "checkpoint": {"interval_steps": 1, "keep_last": 9},
@@ -80,7 +80,7 @@ def test_a_run_samples_from_its_current_weights_and_can_be_repeated(settings: di
     assert {answer.step for answer in raylm.explain(run, row=prompt)} == {2}
     assert in_process.replay(run, 3).difference < 1e-4
     final = read_checkpoint(run / "checkpoints/step-00000003")
-    replayed = {"data.eval": [], "rollout.replay": str(run), "run.dir": str(tmp_path / "again")}
+    replayed = {"data.eval": [], "rollout.replay": str(run), "run.output": str(tmp_path / "again")}
     in_process.train(settings, replayed)
     for name, tensor in read_checkpoint(tmp_path / "again/checkpoints/step-00000003").items():
         torch.testing.assert_close(tensor, final[name], rtol=1e-4, atol=1e-5, msg=name)
@@ -93,7 +93,7 @@ def test_the_engine_of_a_converted_model_has_its_trained_weights(
     """vLLM on a CPU must pack experts again after each update. It loads the experts and the attention sinks of gpt-oss
     in its own way."""
     run = tmp_path / "run"
-    changed = {"model.path": str(published("gpt_oss")), "run.dir": str(run), "data.eval": []}
+    changed = {"model.path": str(published("gpt_oss")), "run.output": str(run), "data.eval": []}
     in_process.train(settings, {**changed, "training.max_steps": 2})
     lines = read_metrics(run)
     gaps = [line["train/sampling_logp_difference"] for line in lines if "train/sampling_logp_difference" in line]
@@ -138,7 +138,7 @@ def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any]
         "data.shuffle": False,
         "data.max_seq_len": 256,
         "training.max_steps": 1,
-        "run.dir": str(tmp_path / "run"),
+        "run.output": str(tmp_path / "run"),
     }
     in_process.train(settings, changed)
     (line,) = [line for line in read_metrics(tmp_path / "run") if "train/sampling_logp_difference" in line]
@@ -233,7 +233,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
         "training.method": "lora",
         "lora.expert_rank": 2,
     }
-    config = load_config(TrainConfig, settings, changed | {"run.dir": str(run)})
+    config = load_config(TrainConfig, settings, changed | {"run.output": str(run)})
     (tmp_path / "run.yaml").write_text(dump_yaml(config))
     command = [str(Path(sys.executable).parent / "raylm"), "train", str(tmp_path / "run.yaml"), "training.resume=auto"]
     environment = {key: value for key, value in os.environ.items() if key != "RAY_ADDRESS"}
@@ -266,7 +266,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
     for line in answered:
         for sequences, *_ in json.loads(line)[1]:
             assert all(completion_ids in recorded for _, completion_ids, *_ in sequences)
-    in_process.train(settings, changed | {"rollout.replay": str(run), "run.dir": str(tmp_path / "again")})
+    in_process.train(settings, changed | {"rollout.replay": str(run), "run.output": str(tmp_path / "again")})
     final, again = (read_checkpoint(folder / "checkpoints/step-00000004") for folder in (run, tmp_path / "again"))
     assert all(torch.equal(again[name], tensor) for name, tensor in final.items())
 
@@ -274,7 +274,7 @@ def test_a_kill_in_the_middle_of_a_generation_batch_loses_no_rollout(
 @pytest.mark.slow
 def test_online_trials_run_one_after_another_in_a_sweeps_actor(settings: dict[str, Any], tmp_path: Path) -> None:
     space = {"optimizer.learning_rate": {"choice": [1e-2, 1e-3]}}
-    sweep = {"base": settings, "space": space, "search": "grid", "metric": "eval/reward", "dir": tmp_path / "sweep"}
+    sweep = {"base": settings, "space": space, "search": "grid", "metric": "eval/reward", "output": tmp_path / "sweep"}
     result = raylm.sweep(sweep, {"max_concurrent_trials": 1, "training.max_steps": 2, "export_best": False})
     assert result.states == {"finished": 2}
     assert result.result_grid.get_dataframe()["pid"].nunique() == 1

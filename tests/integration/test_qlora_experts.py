@@ -142,7 +142,7 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
 
 
 def _choose_with_memory(rank: int, world_size: int, config: TrainConfig, kib: int) -> Path | None:
-    job = WorkerJob(config, RunDir(Path(config.run.dir)), 1, 1, None)
+    job = WorkerJob(config, RunDir(Path(config.run.output)), 1, 1, None)
     memory = RankMemory(f"node {rank}", 1024 * kib, 1024 * kib)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylm.training.worker.memory.measure_rank_memory", lambda *_: memory)

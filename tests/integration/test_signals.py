@@ -25,7 +25,7 @@ def config_file(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Pat
     sweep = write_sweep(tmp_path, tiny_model_dir, write_dataset(PAIRS), write_dataset(PAIRS[:6], "e.json"))
     base = yaml.safe_load(sweep.read_text())["base"]
     training = tmp_path / "train.yaml"
-    training.write_text(yaml.safe_dump({**base, "run": {"dir": str(tmp_path / "run")}}))
+    training.write_text(yaml.safe_dump({**base, "run": {"output": str(tmp_path / "run")}}))
     return training
 
 

@@ -96,7 +96,7 @@ def test_an_agent_gets_reasoning_content_and_calls_also_in_a_stream(tmp_path: Pa
             "steps_per_generation": 2,
             "max_staleness": 1,
         },
-        "run.dir": str(tmp_path / "run"),
+        "run.output": str(tmp_path / "run"),
         "training": {"method": "lora", "max_steps": 3, "num_epochs": 3, "global_batch_size": 2, "precision": "fp32"},
         "cluster.num_workers": 2,
         "metrics.report_to": [],

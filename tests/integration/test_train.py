@@ -37,7 +37,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
         "model.path": str(tiny_model_dir),
         "data.train": str(write_dataset(PAIRS)),
         "data.max_seq_len": 64,
-        "run.dir": str(tmp_path / "run"),
+        "run.output": str(tmp_path / "run"),
         "training": {"num_epochs": 2, "global_batch_size": 4, "precision": "fp32"},
         "optimizer.learning_rate": 1e-2,
         "metrics.report_to": [],
@@ -89,7 +89,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def one(ray_cluster: Any, watched: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Any:
     """The result of an undisturbed run with one worker."""
-    return in_process.train(watched, {"run.dir": str(tmp_path_factory.mktemp("one") / "run")})
+    return in_process.train(watched, {"run.output": str(tmp_path_factory.mktemp("one") / "run")})
 
 
 def _losses(run_dir: str | Path) -> list[float]:
@@ -124,7 +124,7 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
 
     thread = threading.Thread(target=kill_once, daemon=True)
     thread.start()
-    two = raylm.train(watched, {"run.dir": str(run), "cluster.num_workers": 2}, callbacks=[CountRanks()])
+    two = raylm.train(watched, {"run.output": str(run), "cluster.num_workers": 2}, callbacks=[CountRanks()])
     thread.join(timeout=10)
     assert killed
     assert two.metrics["my/ranks"] == 2
@@ -196,7 +196,7 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     exported = AutoTokenizer.from_pretrained(one.export_dir)
     messages = [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]
     assert exported.apply_chat_template(messages, tokenize=False) == "<|endoftext|>hiyes<|endoftext|>"
-    overrides = {"data.template": "auto", "data.truncation": "keep_start", "run.dir": str(tmp_path / "auto")}
+    overrides = {"data.template": "auto", "data.truncation": "keep_start", "run.output": str(tmp_path / "auto")}
     auto = in_process.train(watched, overrides)
     text = AutoTokenizer.from_pretrained(auto.export_dir).apply_chat_template(messages, tokenize=False)
     assert text == "<|endoftext|>User: hi\n\nAssistant: yes<|endoftext|>"
@@ -270,7 +270,7 @@ def test_resuming_extends_a_run_and_refuses_another(
     test."""
     for name, value in (("TIMEOUT", "2"), ("MAX_RETRIES", "0")):
         monkeypatch.setenv(f"MLFLOW_HTTP_REQUEST_{name}", value)
-    resume = {"run.dir": one.run_dir, "training.resume": "auto", "metrics.report_to": ["mlflow"]}
+    resume = {"run.output": one.run_dir, "training.resume": "auto", "metrics.report_to": ["mlflow"]}
     resume["metrics.mlflow.tracking_uri"] = "http://127.0.0.1:9"
     with pytest.raises(CheckpointError, match=r"lora\.rank was 4 and is now 8"):
         in_process.train(watched, {**resume, "lora.rank": 8})

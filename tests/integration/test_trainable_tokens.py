@@ -26,7 +26,7 @@ def settings(tmp_path: Path, write_dataset: Any) -> dict[str, Any]:
         "data.train": str(write_dataset(pairs)),
         "data.max_seq_len": 64,
         "data.allow_special_tokens": True,
-        "run.dir": str(tmp_path / "run"),
+        "run.output": str(tmp_path / "run"),
         "training": {"num_epochs": 12, "global_batch_size": 8, "precision": "fp32"},
         "optimizer.learning_rate": 3e-2,
         "metrics.report_to": [],

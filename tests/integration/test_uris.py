@@ -31,7 +31,7 @@ BASE = "s3://data/base"
 RUN = "s3://data/runs/one"
 TAKE_URIS = {
     "train": "model.path lora.adapter objective.teacher rollout.rewards.path training.resume run.storage_path "
-    "data.train.path data.eval.path data.cache run.dir",  # run.dir has its own error, which names run.storage_path
+    "data.train.path data.eval.path data.cache output",  # output has its own error, which names run.storage_path
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
     "generate": "model adapter data.path output",
@@ -44,7 +44,7 @@ TAKE_URIS = {
 """The path settings that accept a URI. A new one must either handle URIs or be a LocalPath."""
 REFUSED = [
     "train s3://b/a.yaml",
-    "train run.yaml run.dir=s3://b/a",
+    "train run.yaml output=s3://b/a",
     "train run.yaml data.template=s3://b/a.yaml",
     "train run.yaml deepspeed.config=s3://b/a.json",
     "train run.yaml training.callbacks=[s3://b/a.py:A]",
@@ -53,7 +53,7 @@ REFUSED = [
     "data preview s3://b/a.yaml",
     "data convert rows.json s3://b/a.jsonl",
     "sweep s3://b/a.yaml",
-    "sweep sweep.yaml dir=s3://b/a --dry-run",
+    "sweep sweep.yaml output=s3://b/a --dry-run",
     "sweep --resume s3://b/a",
     "ui s3://b/a",
     "serve s3://b/a.yaml --dry-run",
@@ -148,7 +148,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
         **PLAIN_FULL,
         "model.path": BASE,
         "data": {"train": "rows.json", "eval_ratio": 0.4, "max_seq_len": 64, "system": "hello"},
-        "run": {"dir": "one", "storage_path": "s3://data/runs"},
+        "run": {"output": "one", "storage_path": "s3://data/runs"},
         "training": {"method": "lora", "max_steps": 1, "global_batch_size": 1},
         "metrics.report_to": [],
     }
@@ -179,7 +179,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     with pytest.raises(ConfigError, match="is an input file"):
         check_generation(load_config(raylm.GenerateConfig, {"model": RUN, "data": held_out, "output": held_out}))
     student = {
-        "run": {"dir": "two", "storage_path": None},
+        "run": {"output": "two", "storage_path": None},
         "lora.adapter": f"{RUN}/adapter",
         "objective": {"name": "distill", "teacher": RUN},
     }

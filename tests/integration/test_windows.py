@@ -39,7 +39,7 @@ def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
         "data.piece_bytes": 512,
         "data.window_bytes": 3200,
         "data.cache": str(tmp_path / "cache"),
-        "run.dir": str(tmp_path / "run"),
+        "run.output": str(tmp_path / "run"),
         "training.global_batch_size": 14,
         "training.max_steps": NUM_STEPS,
         "training.precision": "fp32",
@@ -118,7 +118,7 @@ def test_a_bad_row_in_a_later_window_leaves_a_checkpoint_from_which_quarantine_c
     result = in_process.train(settings, {"training.resume": "auto"})
     assert (result.steps, result.data["used"], result.data["rejected"]) == (NUM_STEPS, NUM_ROWS, {"malformed": 1})
     assert [json.loads(line)["line"] for line in (run / "rejected.jsonl").read_text().splitlines()] == [bad_line]
-    by_epochs = {"run.dir": str(tmp_path / "epochs"), "training.max_steps": None, "training.num_epochs": 1}
+    by_epochs = {"run.output": str(tmp_path / "epochs"), "training.max_steps": None, "training.num_epochs": 1}
     epoch = in_process.train(settings, by_epochs)
     steps = read_steps(tmp_path / "epochs")
     assert steps == read_steps(run)[: epoch.steps]
@@ -143,7 +143,7 @@ def test_steps_do_not_depend_on_resuming_the_feeder_or_the_cache(settings: dict[
         for row in explained:
             assert row.text.startswith(json.loads(lines[int(row.row.partition(":")[2]) - 1])["prompt"] + "⟦")
 
-        killed = {"run.dir": str(tmp_path / "killed"), "data.cache": False}
+        killed = {"run.output": str(tmp_path / "killed"), "data.cache": False}
         raylm.train(settings, killed, callbacks=[KillFeeder(psutil.Process().pid, (1, 7))])
         assert read_steps(tmp_path / "killed") == expected
 

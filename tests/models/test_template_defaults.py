@@ -34,7 +34,7 @@ QUESTION = {"role": "user", "content": "Hi"}
 def export(template: str | dict[str, str] | None, /, **data: Any) -> Any:
     tokenizer = build_tokenizer()
     tokenizer.chat_template = template
-    settings = {"model": {"path": "base"}, "data": {"train": "rows.jsonl", **data}, "run": {"dir": "run"}}
+    settings = {"model": {"path": "base"}, "data": {"train": "rows.jsonl", **data}, "run": {"output": "run"}}
     return prepare_export_tokenizer(load_config(TrainConfig, settings), tokenizer)[0]
 
 

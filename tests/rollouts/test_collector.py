@@ -242,7 +242,7 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     table, _ = tokenize_files(config.data.train, config.data, source, prompts=PromptOptions(100, NO_REWARDS))
     engine = Engine()
     steps = StepReader(table, plan_order(config, table))
-    return RolloutCollector(config, RunDir(Path(config.run.dir)).rollouts, steps, [engine], table), engine
+    return RolloutCollector(config, RunDir(Path(config.run.output)).rollouts, steps, [engine], table), engine
 
 
 def test_a_generation_batch_has_the_rollouts_and_their_rewards(
@@ -307,7 +307,7 @@ def test_complete_rollouts_are_kept_if_the_engine_fails(tiny_model_dir: Path, fu
 
 def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, Any]]:
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
-    run = RunDir(Path(config.run.dir))
+    run = RunDir(Path(config.run.output))
     run.path.mkdir(exist_ok=True)
     job = WorkerJob(config, run, 2, (4,), find_newest_checkpoint(run.checkpoints))
     assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2

@@ -128,7 +128,7 @@ ROWS = [
     Row("judge", "new", "newer.jsonl", "newer.jsonl"),
 ]
 WITHOUT_ROW = {
-    "is written": "run.dir run.storage_path data.cache output metrics.mlflow.tracking_uri",
+    "is written": "output run.storage_path data.cache output metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
     "metrics.report_to allowed_hosts",
     "belongs to another setting": "model.revision objective.teacher_revision",

@@ -21,7 +21,7 @@ def newer_run(tmp_path: Path) -> Path:
         "model": {"path": "m"},
         "data": {"train": [{"path": "d"}]},
         "objective": {"name": "sft"},
-        "run": {"dir": str(run)},
+        "run": {"output": str(run)},
     }
     (run / "config.yaml").write_text(json.dumps(config))
     (run / "attempts.jsonl").write_text(json.dumps({"format": FORMAT + 1}) + "\n")

@@ -15,7 +15,7 @@ from raylm.runs.run_dir import RunDir, begin_run, locate_run_dir, open_run_dir
 
 
 def _config(run_dir: Path | str, *overrides: str) -> TrainConfig:
-    base = {"model": {"path": "m"}, "data": {"train": "d"}, "run": {"dir": str(run_dir)}}
+    base = {"model": {"path": "m"}, "data": {"train": "d"}, "run": {"output": str(run_dir)}}
     return load_config(TrainConfig, base, overrides)
 
 
@@ -57,7 +57,7 @@ def test_the_resolved_configuration_is_written_and_can_be_loaded(tmp_path: Path)
 def test_overwriting_deletes_the_run_and_keeps_the_files_of_the_user(tmp_path: Path) -> None:
     _finished_run(tmp_path / "run")
     before = _files(tmp_path / "run")
-    with pytest.raises(RunDirError, match=r"contains another run\. Choose another run\.dir"):
+    with pytest.raises(RunDirError, match=r"contains another run\. Choose another output"):
         _open(tmp_path / "run")
     _open(tmp_path / "run", "training.resume=auto")
     assert _files(tmp_path / "run") == before

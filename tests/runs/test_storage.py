@@ -38,7 +38,7 @@ def train(tiny_model_dir: Path, tmp_path: Path, bucket: object, monkeypatch: pyt
         **PLAIN_FULL,
         "model.path": str(tiny_model_dir),
         "data": {"train": str(tmp_path / "rows.json"), "eval": str(tmp_path / "rows.json"), "max_seq_len": 64},
-        "run": {"dir": "one", "storage_path": "s3://data/runs"},
+        "run": {"output": "one", "storage_path": "s3://data/runs"},
         "training": {"max_steps": 3, "global_batch_size": 1, "eval_interval_steps": 1, "resume": "auto"},
         "checkpoint": {
             "interval_steps": 1,
@@ -180,7 +180,7 @@ def test_a_node_with_another_cache_folder_can_export(
 ) -> None:
     before_step(monkeypatch, 1, lambda: monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "other-node")))
     assert train("training.max_steps=1").export_dir == f"{URI}/export"
-    assert read_attempts(parse_path(URI))[0].settings["run"]["dir"] == "one"
+    assert read_attempts(parse_path(URI))[0].settings["run"]["output"] == "one"
 
 
 class GoodEnough(Callback):

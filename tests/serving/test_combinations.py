@@ -100,7 +100,7 @@ def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **set
         **PLAIN_FULL,
         "model.path": str(model),
         "data": {"train": str(data), "max_seq_len": 128},
-        "run.dir": str(folder / run),
+        "run.output": str(folder / run),
         "training": {"max_steps": 60, "global_batch_size": 8, "precision": "fp32", **settings},
         "optimizer.learning_rate": 5e-3,
         "metrics.report_to": [],

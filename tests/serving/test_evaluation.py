@@ -96,7 +96,7 @@ def test_a_tokenizer_that_differs_only_on_the_data_is_refused(settings: dict[str
 
 def test_another_chat_template_is_refused_unless_it_is_requested(settings: dict[str, Any], tokenizer_dir: Path) -> None:
     (tokenizer_dir / "chat_template.jinja").write_text(CHATML.replace("\n", ": "))
-    settings |= {"tokenizer": str(tokenizer_dir), "limit": 1}
+    settings |= {"tokenizer": str(tokenizer_dir), "max_rows": 1}
     with pytest.raises(ConfigError, match=r"has a different chat template from .*user\\nHi.*user: Hi"):
         raylm.evaluate(settings)
     assert not Path(settings["output"]).exists()
@@ -108,7 +108,7 @@ def test_a_local_model_gets_the_system_prompt_of_the_served_one(
 ) -> None:
     (tokenizer_dir / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
     against = str(shutil.copytree(served_model_dir, tmp_path / "local"))
-    settings |= {"tokenizer": str(tokenizer_dir), "against": against, "limit": 1, "precision": "fp32"}
+    settings |= {"tokenizer": str(tokenizer_dir), "against": against, "max_rows": 1, "precision": "fp32"}
     local, served = raylm.evaluate(settings).rows_dataframe["nats"]
     assert served == pytest.approx(local, abs=2e-3)
 
@@ -148,7 +148,7 @@ def test_only_an_interrupted_evaluation_resumes_and_only_on_request(
     settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raylm.evaluation.run.BATCH_ROWS", 1)
-    settings |= {"limit": 2, "sample_completions": 0}
+    settings |= {"max_rows": 2, "sample_completions": 0}
     add_lines = ResultLog.add_lines
     starts = []
 

@@ -107,7 +107,7 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
         **PLAIN_FULL,
         "model": {"path": str(model)},
         "data": {"train": "unused.json", "max_seq_len": 64},
-        "run": {"dir": str(run_dir)},
+        "run": {"output": str(run_dir)},
         "training": {"num_epochs": 2, "global_batch_size": 16, "micro_batch_tokens": 64, "precision": "fp32"},
         "optimizer": {"learning_rate": 1e-2, "weight_decay": 0.01},
         "export": {"enabled": False},
@@ -153,7 +153,7 @@ def run_in_process(
     table = rows.to_table()
     config = choose_steps(config, table)
     plan = plan_order(config, table)
-    run = RunDir(Path(config.run.dir))
+    run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
     (run.path / MARKER).touch()
 

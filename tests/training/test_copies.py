@@ -37,7 +37,7 @@ def stream(texts: Iterable[str]) -> Any:
 
 def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bool = False) -> str:
     """Leaves the files of a run that has taken a step, and returns the texts that it has read."""
-    settings = {"model.path": "m", "data.train": data, "run.dir": str(run_dir)}
+    settings = {"model.path": "m", "data.train": data, "run.output": str(run_dir)}
     config = make_paths_absolute(copy_into_run(load_with_objects(TrainConfig, settings, overrides)))
     with open_run_dir(config) as run:
         if is_refused:
@@ -176,7 +176,7 @@ def test_a_plan_reads_an_object_as_its_file(tiny_model_dir: Path, tmp_path: Path
     texts = rows(f"hello world {number}" for number in range(30))
     file = tmp_path / "rows.jsonl"
     file.write_text("".join(json.dumps(row) + "\n" for row in texts))
-    settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64, "run.dir": str(tmp_path / "run")}
+    settings = {"model.path": str(tiny_model_dir), "data.max_seq_len": 64, "run.output": str(tmp_path / "run")}
     plans = [raylm.plan(settings, {"data.train": data}, tokens_per_second=1) for data in (texts, str(file))]
     assert plans[0].tokens == plans[1].tokens
     assert list(tmp_path.iterdir()) == [file]

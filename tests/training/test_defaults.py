@@ -14,7 +14,7 @@ DATA = Path(__file__).parents[2] / "examples/data/identity.json"
 
 
 def load(model: Path, folder: Path, *overrides: str) -> TrainConfig:
-    settings = {"model.path": str(model), "data.train": str(DATA), "run.dir": str(folder / "run")}
+    settings = {"model.path": str(model), "data.train": str(DATA), "run.output": str(folder / "run")}
     return load_config(TrainConfig, settings, overrides)
 
 

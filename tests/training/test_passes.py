@@ -78,7 +78,7 @@ def shared(configure: Configure) -> Path:
 
 
 def prepare(config: TrainConfig) -> PreparedData:
-    return prepare_data(resolve(config), Path(config.run.dir), Path(config.run.dir, "scratch"))
+    return prepare_data(resolve(config), Path(config.run.output), Path(config.run.output, "scratch"))
 
 
 def read_curve(run_dir: Path | str, metric: str) -> list[float]:
@@ -169,7 +169,7 @@ class CountPasses(Callback):
 
 
 def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData) -> None:
-    job = WorkerJob(config, RunDir(Path(config.run.dir)), data.order.num_steps, data.order.steps_per_epoch, None)
+    job = WorkerJob(config, RunDir(Path(config.run.output)), data.order.num_steps, data.order.steps_per_epoch, None)
     train_worker(job, data, CPU, rank=rank, world_size=world_size)
 
 
@@ -188,9 +188,9 @@ def test_two_ranks_that_share_different_amounts_match_one_worker(
     config = configure("cluster.num_workers=2", f"training.callbacks=['{__name__}:CountPasses']", *settings.split())
     data = prepare(config)
     pool.run(2, train_rank, config, WorkerData(data.table, data.order, evaluation=data.evaluation))
-    assert_same_run(config.run.dir, unshared)
-    assert max(read_curve(config.run.dir, "my/passes")) > 1
-    assert any(read_curve(config.run.dir, "my/imbalance")) == ("sequence_parallel" not in settings)
+    assert_same_run(config.run.output, unshared)
+    assert max(read_curve(config.run.output, "my/passes")) > 1
+    assert any(read_curve(config.run.output, "my/imbalance")) == ("sequence_parallel" not in settings)
 
 
 class StopAfterOneStep(Callback):
@@ -202,7 +202,7 @@ def test_resuming_is_exact(configure: Configure, shared: Path) -> None:
     config = configure("training.resume=auto")
     train(config, callbacks=[StopAfterOneStep()])
     train(config)
-    assert read_rows(config.run.dir).tolist() == read_rows(shared).tolist()
+    assert read_rows(config.run.output).tolist() == read_rows(shared).tolist()
 
 
 @pytest.mark.parametrize("batch_size", [4, 2])
@@ -213,11 +213,11 @@ def test_the_plan_and_the_log_show_the_saving(
     plan = raylm.plan(config, tokens_per_second=1000)
     with caplog.at_level(logging.INFO, "raylm"):
         train(config)
-    computed = sum(read_curve(config.run.dir, "train/computed_tokens"))
-    saving = 1 - computed / sum(read_curve(config.run.dir, "train/tokens"))
+    computed = sum(read_curve(config.run.output, "train/computed_tokens"))
+    saving = 1 - computed / sum(read_curve(config.run.output, "train/tokens"))
     assert (plan.examples, plan.sequences) == (len(NUM_TURNS), sum(NUM_TURNS))
     assert plan.computed_tokens == computed
-    assert plan.flops == pytest.approx(sum(read_curve(config.run.dir, "train/flops")), rel=0.01)
+    assert plan.flops == pytest.approx(sum(read_curve(config.run.output, "train/flops")), rel=0.01)
     assert f"saves {saving:.0%} of the tokens" in str(plan)
     assert f"steps 1 to {plan.steps}: shared prefixes saved {saving:.0%}" in caplog.text
     assert "rewrites earlier turns" not in caplog.text

@@ -124,7 +124,7 @@ def test_an_export_needs_only_the_files_that_it_reads(config: TrainConfig, base:
 def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
     config: TrainConfig, tmp_path: Path
 ) -> None:
-    train(config, ["training.method=lora", "export.enabled=true", f"run.dir={tmp_path}/first"])
+    train(config, ["training.method=lora", "export.enabled=true", f"output={tmp_path}/first"])
     adapter = tmp_path / "first/adapter"
     lora = ["training.method=lora", f"lora.adapter={adapter}", "training.resume=auto"]
     run = train(config, lora).run_dir
@@ -140,12 +140,12 @@ def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
 def test_a_refused_resume_names_all_changes_and_its_advice_works(config: TrainConfig, tmp_path: Path) -> None:
     train(config)
     changes = ["training.resume=auto", "run.seed=1", "data.truncation=drop", "optimizer.learning_rate=1e-3"]
-    with pytest.raises(CheckpointError, match=r"training\.resume=null and a new run\.dir") as caught:
+    with pytest.raises(CheckpointError, match=r"training\.resume=null and a new output") as caught:
         train(config, changes)
     assert caught.value.problem == (
         'can\'t be resumed: data.truncation was "split" and is now "drop"; run.seed was 0 and is now 1.'
     )
-    assert train(config, [*changes, "training.resume=null", f"run.dir={tmp_path}/new"]).steps == 1
+    assert train(config, [*changes, "training.resume=null", f"output={tmp_path}/new"]).steps == 1
     rows = tmp_path / "rows.jsonl"
     rows.write_text(rows.read_text().replace("hello 3", "hello 4"))
     with pytest.raises(CheckpointError, match=r"the content of data\.train \(rows\) has changed"):
@@ -169,7 +169,7 @@ def test_a_run_keeps_its_hub_commit(config: TrainConfig, main_branch: Path) -> N
     train(config, lora)
     main_branch.write_text(NEW)
     assert train(config, [*lora, "training.max_steps=2"]).steps == 2
-    assert read_attempts(Path(config.run.dir))[-1].settings["model"]["revision"] == OLD
+    assert read_attempts(Path(config.run.output))[-1].settings["model"]["revision"] == OLD
     with pytest.raises(CheckpointError, match=f'model.revision was "{OLD}" and is now "{NEW}"'):
         train(config, [*lora, f"model.revision={NEW}"])
 

@@ -49,7 +49,7 @@ def test_the_command_starts_ray_only_for_data_that_needs_it(
     losses = []
     for piece_bytes, starts_ray in [(2**21, False), (2048, True)]:
         run_dir = tmp_path / str(piece_bytes)
-        settings = [f"data.piece_bytes={piece_bytes}", f"run.dir={run_dir}"]
+        settings = [f"data.piece_bytes={piece_bytes}", f"output={run_dir}"]
         done = subprocess.run([*command, *settings], env=environment, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         assert ("started a local Ray" in done.stderr) == starts_ray

@@ -66,7 +66,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         "model.path": str(tiny_model_dir),
         "data.train": "rows.jsonl",
         "data.max_seq_len": 64,
-        "run.dir": "run",
+        "run.output": "run",
     }
 
     def start(*changes: dict[str, Any]) -> WorkerJob:
@@ -114,10 +114,10 @@ def test_a_run_without_a_checkpoint_and_its_replay_refuse_other_settings(
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
     before = read_files(job.run.path)
-    with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new run\.dir"):
+    with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new output"):
         start(GRPO, RESUME, change)
     with pytest.raises(CheckpointError, match=rf"run: can't be replayed: {key}.*remove rollout\.replay"):
-        start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, change)
+        start(GRPO, {"rollout.replay": "run", "run.output": "again"}, change)
     assert read_files(job.run.path) == before
 
 
@@ -157,7 +157,7 @@ def test_rollouts_can_be_replayed_with_another_objective(start: Start) -> None:
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a round")
     changes = {"objective.name": "dr_grpo", "training.method": "lora", "data.date": "2020-01-02"}
-    start(GRPO, {"rollout.replay": "run", "run.dir": "again"}, changes)
+    start(GRPO, {"rollout.replay": "run", "run.output": "again"}, changes)
 
 
 def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
@@ -195,7 +195,7 @@ def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:
 @pytest.mark.parametrize("resume", ["auto", "other/checkpoints/step-00000002"])
 @pytest.mark.parametrize("result", ["export/config.json", "adapter/adapter_config.json", "saved_step.txt"])
 def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Start, result: str, resume: str) -> None:
-    save(start({"run.dir": "other"}), 2)
+    save(start({"run.output": "other"}), 2)
     run = start().run
     (run.path / result).parent.mkdir(exist_ok=True)
     (run.path / result).write_text("500")
@@ -221,7 +221,7 @@ def test_results_in_object_storage_are_not_replaced_either(
 
 
 def test_a_run_from_the_checkpoint_of_another_returns_there_until_it_has_its_own(start: Start) -> None:
-    origin = save(start({"run.dir": "other"}), 2)
+    origin = save(start({"run.output": "other"}), 2)
     take_step(start({"training.resume": "other/checkpoints/step-00000002"}))
     job = start(RESUME)
     assert job.start_from == origin
@@ -278,7 +278,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
 def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_path: Path) -> None:
     write_rows(tmp_path / "rows.jsonl", "hello", count=80)
     write_rows(tmp_path / "other.jsonl", "world", count=80)
-    origin = {"training.resume": str(save(start(WINDOWS, {"run.dir": "other"}), 2))}
+    origin = {"training.resume": str(save(start(WINDOWS, {"run.output": "other"}), 2))}
     record = start(WINDOWS, {"data.train": "other.jsonl"}).run.windows / "000001.sha256"
     record.touch()  # the feeder writes it while the model loads
     start(WINDOWS, origin)
@@ -306,10 +306,10 @@ def test_recorded_rollouts_are_not_replayed_on_other_prompts_of_a_later_window(s
     job = start(settings)
     job.run.rollouts.mkdir()
     (job.run.rollouts / "batch-000000.feather").write_text("a generation batch")
-    start(settings, {"rollout.replay": "run", "run.dir": "same"})
+    start(settings, {"rollout.replay": "run", "run.output": "same"})
     file.write_text(file.read_text().replace("hello 79", "hallo 79"))
     with pytest.raises(CheckpointError, match=r"the content of data\.train"):
-        start(settings, {"rollout.replay": "run", "run.dir": "again"})
+        start(settings, {"rollout.replay": "run", "run.output": "again"})
 
 
 def test_a_checkpoint_of_online_training_points_to_the_start_of_its_generation_batch(start: Start) -> None:
@@ -353,4 +353,4 @@ def test_a_resumed_run_keeps_its_hub_dataset_s_commit(start: Start, hub: FakeHub
     save(start(settings), 1)
     second = hub.commit({"train.jsonl": (tmp_path / "other.jsonl").read_bytes()})
     assert start(settings, {"training.resume": "auto"}).config.data.train[0].revision == first
-    assert start(settings, {"run.dir": "new"}).config.data.train[0].revision == second
+    assert start(settings, {"run.output": "new"}).config.data.train[0].revision == second

@@ -22,7 +22,7 @@ def sweep(tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path) -> 
             "training.eval_interval_steps": 2,
             "schedule.name": "constant",
         },
-        "dir": str(tmp_path / "sweep"),
+        "output": str(tmp_path / "sweep"),
         "space": {"optimizer.learning_rate": {"choice": [3e-2, 1e-5]}},
         "search": "grid",
         "max_concurrent_trials": 1,

@@ -35,7 +35,7 @@ def make_trial_configs(folder: Path, **overrides: object) -> TrialConfigs:
 def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None) -> TrialConfigs:
     """Loads the `sweep` fixture, with overrides as `raylm.sweep` takes them."""
     config = load_config(SweepConfig, sweep, qualify_overrides(overrides or {}))
-    return TrialConfigs(config, Path(config.dir))
+    return TrialConfigs(config, Path(config.output))
 
 
 def make_recorder(configs: TrialConfigs, scored_rows: str = "", *, retry_failed: bool = False) -> TrialRecorder:

@@ -25,7 +25,7 @@ NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
         ("data.loss_on", ["assistant", "all"], {}, False),
         ("data.loss_on", ["assistant", "all"], {"metric": "eval/piqa/accuracy"}, True),
         ("data.system", ["a", "b"], {}, False),
-        ("evaluation.limit", [1, 2], {"metric": "eval/piqa/accuracy"}, False),
+        ("evaluation.max_rows", [1, 2], {"metric": "eval/piqa/accuracy"}, False),
         ("training.micro_batch_tokens", [1, 128], {}, True),
         ("data.train_ratio", [0.5, 1], HELD_OUT, True),
         ("data.sample", [0.3, 0.9], HELD_OUT, False),

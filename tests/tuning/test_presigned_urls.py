@@ -20,7 +20,7 @@ def test_presigned_urls_are_rejected_before_they_are_written_to_files(
     key: str, settings: dict[str, object], tmp_path: Path
 ) -> None:
     """The trials of a sweep read their settings from files."""
-    sweep = {"base": {"model": {"path": "m"}}, "dir": str(tmp_path / "sweep"), "search": "grid"}
+    sweep = {"base": {"model": {"path": "m"}}, "output": str(tmp_path / "sweep"), "search": "grid"}
     sweep["space"] = {"run.seed": {"choice": [1]}}
     with pytest.raises(ConfigError, match=f"^{key}: has a URL with a query.* Download the data") as caught:
         run_sweep(load_config(SweepConfig, sweep, settings))

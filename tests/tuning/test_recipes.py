@@ -35,7 +35,7 @@ def test_every_recipe_passes_the_dry_run(
         "set.model.path": str(tiny),
         "set.data.train": f"examples/data/{DATA.get(path.stem, 'identity')}.json",
         "set.data.cache": False,
-        "dir": str(tmp_path / "sweep"),
+        "output": str(tmp_path / "sweep"),
     }
     outline = outline_sweep(load_config(SweepConfig, path, overrides))
     assert outline.trials == TRIALS[path.stem]

@@ -49,11 +49,11 @@ def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp
     assert not list(tmp_path.glob("best*"))
 
 
-@pytest.mark.parametrize("run", [{}, {"dir": "mine"}, {"dir": "mine", "storage_path": "s3://bucket/runs"}])
+@pytest.mark.parametrize("run", [{}, {"output": "mine"}, {"output": "mine", "storage_path": "s3://bucket/runs"}])
 def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_the_base(
     run: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No trial uses `run.dir` of the base, so it may be relative. tests/e2e/test_jobs.py submits a real job."""
+    """No trial uses `output` of the base, so it may be relative. tests/e2e/test_jobs.py submits a real job."""
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rows.json").touch()

@@ -38,9 +38,9 @@ def read_pid(run_dir: Path) -> int:
 def check_same_losses(sweep: dict[str, Any], number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Compares a trial with a separate run of its settings."""
     monkeypatch.setattr("raylm.training.launch.in_process.count_cores", lambda: 1)  # a trial has one thread
-    folder = Path(sweep["dir"])
+    folder = Path(sweep["output"])
     run_dir = folder.parent / f"separate-{number}"
-    train(sweep["base"], {**read_trials(folder)[number].settings, "run.dir": run_dir, "export.enabled": False})
+    train(sweep["base"], {**read_trials(folder)[number].settings, "run.output": run_dir, "export.enabled": False})
     assert read_losses(locate_trial(folder, number)) == read_losses(run_dir)
 
 
@@ -66,7 +66,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     sweep["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
     sweep["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
     settings = {"training.callbacks": [FailLate()], "metrics.report_to": ["tensorboard"]}
-    folder = Path(sweep["dir"])
+    folder = Path(sweep["output"])
     result = raylm.sweep(sweep, {**settings, "budget.trials": 2})
     trials = read_trials(folder)
     assert trials[1].last.value < trials[0].last.value == result.value
@@ -138,7 +138,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
     sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
     sweep["seed"] = 9  # keeps this order
     settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "scheduler": StopRepeats()}
-    folder = Path(sweep["dir"])
+    folder = Path(sweep["output"])
     result = raylm.sweep(sweep, settings)
     assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]
     assert "died" in read_trials(folder)[1].reason
@@ -165,7 +165,7 @@ def test_a_scheduler_can_pause_trials_and_cannot_undo_finished_ones(
     assert raylm.sweep(sweep, settings).states == {"finished": 2}
     assert list_first_steps(tmp_path / "sweep") == [[0, 2], [0, 2]]
     decision.write_text(FromFile.STOP)
-    result = raylm.sweep(resume=sweep["dir"], overrides=settings)
+    result = raylm.sweep(resume=sweep["output"], overrides=settings)
     assert (result.states, result.step) == ({"finished": 2}, 4)
     assert result.result_grid.get_dataframe()["eval/loss"].tolist() == pytest.approx(result.trials_dataframe["value"])
     check_same_losses(sweep, 0, monkeypatch)
@@ -177,7 +177,7 @@ def test_a_token_budget_stops_a_two_worker_trial_and_a_larger_one_continues_it(
 ) -> None:
     sweep["space"] = {"cluster.num_workers": {"choice": [2, 1]}}
     sweep["base"] |= {"training.max_steps": 8}
-    folder = Path(sweep["dir"])
+    folder = Path(sweep["output"])
     assert raylm.sweep(sweep, {"budget.tokens": 1, "export_best": False}).states == {"unfinished": 1}
     wait_until_free(ray_cluster)
     assert raylm.sweep(resume=folder, overrides={"budget.tokens": 10**6}).states == {"finished": 2}
@@ -191,7 +191,7 @@ def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(sweep: dic
         raylm.sweep(sweep, {"resources.gpus_per_worker": 1})
     with pytest.raises(ClusterError, match="can only run 5 trials at a time, not 9"):
         raylm.sweep(sweep, {"max_concurrent_trials": 9})
-    assert not read_trials(Path(sweep["dir"]))
+    assert not read_trials(Path(sweep["output"]))
 
 
 def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_cluster: ModuleType) -> None:
@@ -204,4 +204,4 @@ def test_a_sweep_gives_up_if_the_cluster_stays_busy(sweep: dict[str, Any], ray_c
         ray_cluster.util.remove_placement_group(others)
     wait_until_free(ray_cluster)
     with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
-        raylm.sweep(resume=sweep["dir"], overrides={f"space.{RATE}": {"choice": [1.0]}})
+        raylm.sweep(resume=sweep["output"], overrides={f"space.{RATE}": {"choice": [1.0]}})

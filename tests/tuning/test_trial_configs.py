@@ -25,7 +25,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
             "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64},
             "training": {"global_batch_size": 4, "max_steps": 4},
         },
-        "dir": str(tmp_path / "sweep"),
+        "output": str(tmp_path / "sweep"),
         "space": {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}},
         "budget": {"trials": 4},
     }
@@ -33,14 +33,14 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
 
 def make_trial_configs(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> TrialConfigs:
     config = load_config(SweepConfig, settings, overrides or {})
-    return TrialConfigs(config, Path(config.dir))
+    return TrialConfigs(config, Path(config.output))
 
 
 def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any], tmp_path: Path) -> None:
     trial_configs = make_trial_configs(settings, {"set": {"training.max_steps": 2}, "resources.num_workers": 2})
     trial_configs.check()
     trial = trial_configs.build(3, {"optimizer.learning_rate": 5e-4})
-    assert trial.run.dir == str(tmp_path / "sweep" / "trials" / "0003")
+    assert trial.run.output == str(tmp_path / "sweep" / "trials" / "0003")
     assert trial.optimizer.learning_rate == 5e-4
     assert trial.training.max_steps == 2
     assert trial.cluster.num_workers == 2
@@ -118,7 +118,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
             ConfigError,
             "trial with .*weight_decay=-1: .*equal to 0",
         ),
-        ({"space.run.dir": {"choice": ["a"]}}, ConfigError, "space.run.dir: is set by the sweep"),
+        ({"space.run.output": {"choice": ["a"]}}, ConfigError, "space.run.output: is set by the sweep"),
         ({"set.training.resume": "auto"}, ConfigError, "set.training.resume: is set by the sweep"),
         ({"base.training.resume": "auto"}, ConfigError, "is not supported in a sweep, whose trials start from scratch"),
         ({"set.optimizer.learning_rate": 1}, ConfigError, "is also in the space"),

@@ -132,7 +132,7 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
     configs = [_add_default_sections(_read_settings(run)) for run in runs]
     trees = [flatten(config) for config in configs]
     differences = {}
-    for key in sorted({key for tree in trees for key in tree} - {"run.dir"}, key=_rank_setting):
+    for key in sorted({key for tree in trees for key in tree} - {"run.output"}, key=_rank_setting):
         values = [tree.get(key) for tree in trees]
         compared = values
         section = key.partition(".")[0]

@@ -126,7 +126,7 @@ def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
 class Uploader(threading.Thread):
     """A thread that sends one run to one tracker.
 
-    A file in `run.dir`/tracking has the tracker's id of the run and the last step sent for each metric. So a resumed
+    A file in `output`/tracking has the tracker's id of the run and the last step sent for each metric. So a resumed
     run continues the same run in the tracker, and repeated steps are not sent twice.
     """
 

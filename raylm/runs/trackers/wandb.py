@@ -1,4 +1,4 @@
-"""Sends metrics to Weights & Biases, whose client process also stores them in `run.dir`/wandb."""
+"""Sends metrics to Weights & Biases, whose client process also stores them in `output`/wandb."""
 
 import logging
 import os

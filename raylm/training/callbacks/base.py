@@ -120,7 +120,7 @@ class Run:
 
     @property
     def config(self) -> TrainConfig:
-        """The configuration. `config.run.dir` is the absolute run directory."""
+        """The configuration. `config.run.output` is the absolute run directory."""
         return self.job.config
 
     @property

@@ -85,5 +85,5 @@ def _read_tasks(config: TrainConfig) -> dict[str, tuple[TaskConfig, list[Questio
     evaluation = config.evaluation
     assert evaluation is not None
     tasks = load_tasks(evaluation.tasks, folder=evaluation.task_data).items()
-    loaded = {name: read_task(name, task, evaluation.task_data, evaluation.limit) for name, task in tasks}
+    loaded = {name: read_task(name, task, evaluation.task_data, evaluation.max_rows) for name, task in tasks}
     return {name: (task, questions) for name, (task, _, questions) in loaded.items()}

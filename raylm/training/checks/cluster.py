@@ -41,7 +41,7 @@ def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> Non
 def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scratch: Path) -> None:
     """Like `check_cluster`, but for a sweep's trials, which also read small datasets on their own nodes.
 
-    scratch: a new folder in the sweep's `dir`.
+    scratch: a new folder in the sweep's `output`.
     """
     files = []
     for config in configs:
@@ -52,7 +52,7 @@ def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scra
     check_nodes(configs[0], hosts)
     for hostnames in find_missing([str(scratch)], hosts, os.W_OK).values():
         problem = f"{scratch.parent} is not the same folder on {join_names(hostnames)}, or is read-only there."
-        raise ClusterError("dir", problem, "Set it to a folder that all nodes share.")
+        raise ClusterError("output", problem, "Set it to a folder that all nodes share.")
     _check_files(files, hosts)
 
 

@@ -205,9 +205,9 @@ def _divide_cpus(cluster: ClusterConfig, nodes: Sequence[Node]) -> int:
 def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
     """Returns the error for nodes that do not see the run directory."""
     return ClusterError(
-        "run.dir",
+        "output",
         f"{run.path} is not the same folder on {join_names(hosts)}, or is read-only there.",
-        "Set run.dir or run.storage_path to a folder that all nodes share, or run.storage_path to a URL such as "
+        "Set output or run.storage_path to a folder that all nodes share, or run.storage_path to a URL such as "
         "s3://bucket/runs.",
     )
 
@@ -223,7 +223,7 @@ def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None])
             raise ClusterError(
                 str(run.path),
                 f"the workers have finished, but {missing} is not visible on this machine.",
-                "Set run.dir or run.storage_path to a folder that all nodes share.",
+                "Set output or run.storage_path to a folder that all nodes share.",
             )
         time.sleep(0.5)
 

@@ -51,7 +51,7 @@ def _check_cached(config_json: str) -> CheckedRows:
         from raylm.data.preview import preview_rows
         from raylm.training.checks.run import check_planned_run
 
-        run = config.run.model_copy(update={"dir": empty_run_dir})
+        run = config.run.model_copy(update={"output": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))
     report = _check_files(resolved, resolved.train_files)
     if resolved.eval_files:

@@ -68,7 +68,7 @@ def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:
     run = job.locate_run(job.read_record())  # differs from the YAML file's if the runs folder was copied
-    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml), f"run.dir={json.dumps(str(run.path))}"]
+    command = [sys.executable, "-m", "raylm.cli", "train", str(job.yaml), f"run.output={json.dumps(str(run.path))}"]
     if attempt > 1:
         command.append("training.resume=auto")
     job.append("running")

@@ -23,7 +23,7 @@ Settings = dict[str, JsonValue]
 class CheckedJob:
     """A request that can be trained.
 
-    settings: without `run.dir`.
+    settings: without `output`.
     """
 
     settings: Settings
@@ -32,7 +32,7 @@ class CheckedJob:
     def format_yaml(self, run_dir: Path) -> str:
         """Returns the YAML file for `raylm train`."""
         sections: dict[str, Settings] = {}
-        for key, value in (self.settings | {"run.dir": str(run_dir)}).items():
+        for key, value in (self.settings | {"run.output": str(run_dir)}).items():
             section, name = key.split(".")
             sections.setdefault(section, {})[name] = value
         return to_yaml({name: sections[name] for name in TrainConfig.model_fields if name in sections})

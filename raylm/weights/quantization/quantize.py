@@ -258,8 +258,8 @@ def _measure_baseline(folder: Path, data_config: DataConfig | None, data: str | 
     if not np.isfinite(loss.nll):
         return _Baseline(f"the original model has a loss of {loss.nll}.")
     note = f"{format_count(loss.num_rows, 'row')} of {hide_secrets(dataset.path)}"
-    if loss.limit:
-        note += f", limit={loss.limit}"
+    if loss.max_rows:
+        note += f", max_rows={loss.max_rows}"
     if loss.num_skipped:
         note += f"; {loss.num_skipped} more cannot be scored"
     if kind == "int4" and not data_config.eval:

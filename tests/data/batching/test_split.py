@@ -213,7 +213,7 @@ def test_train_ratio_selects_nested_parts_and_keeps_the_held_out_rows(
     training = {
         "model.path": str(tiny_model_dir),
         "data": {"train": files, "eval_ratio": 0.1, "sample": 0.9, "window_bytes": window_bytes},
-        "run": {"dir": str(tmp_path / "run"), "seed": 3},
+        "run": {"output": str(tmp_path / "run"), "seed": 3},
         "training.max_steps": 99,
     }
     variants = [{"data.train_ratio": 0.25}, {"data.train_ratio": 0.5}, {"run.seed": 4}]

@@ -103,9 +103,9 @@ def test_a_missing_model_is_found_before_a_row_is_read(command: str, tmp_path: P
     inference = {"model": model, "data": rows, "output": output}
     space = {"run.seed": {"choice": [1]}}
     calls = {
-        "train": lambda: raylm.train(training, {"run.dir": output}),
+        "train": lambda: raylm.train(training, {"run.output": output}),
         "plan": lambda: raylm.plan(training),
-        "sweep": lambda: raylm.sweep({"base": training, "dir": output, "search": "grid", "space": space}),
+        "sweep": lambda: raylm.sweep({"base": training, "output": output, "search": "grid", "space": space}),
         "generate": lambda: raylm.generate(inference),
         "score": lambda: raylm.score(inference),
         "evaluate": lambda: raylm.evaluate(inference),

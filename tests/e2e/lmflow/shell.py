@@ -57,5 +57,5 @@ class Shell:
         """Runs a training, and returns its run directory."""
         self.run(name, *settings)
         words = [*shlex.split(COMMANDS[name]), *settings]
-        folders = [word.removeprefix("run.dir=") for word in words if word.startswith("run.dir=")]
+        folders = [word.removeprefix("output=") for word in words if word.startswith("output=")]
         return Path(folders[-1])

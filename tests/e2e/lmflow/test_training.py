@@ -125,7 +125,7 @@ def test_qlora_trains_adapters_on_rounded_weights(shell: Shell, command: str) ->
     """A new adapter has no effect, so only the quantization can change the first loss."""
     run = shell.train(command)
     losses = read_series(run)
-    unrounded = shell.train(command, "training.method=lora", "training.max_steps=1", "run.dir=output_models/unrounded")
+    unrounded = shell.train(command, "training.method=lora", "training.max_steps=1", "output=output_models/unrounded")
     assert 1e-3 < abs(losses[0] - read_series(unrounded)[0]) < 0.3
     assert max(losses[-3:]) < losses[0]
     assert json.loads((run / "adapter/adapter_config.json").read_text())["r"] == 8
@@ -146,7 +146,7 @@ def test_gradient_checkpointing_computes_each_block_again(shell: Shell, command:
             shell.train(command, "training.max_steps=1", *settings)
         return Counter(calls)["GPT2MLP"]
 
-    without = count_passes("training.gradient_checkpointing=false", "run.dir=output_models/no_checkpointing")
+    without = count_passes("training.gradient_checkpointing=false", "output=output_models/no_checkpointing")
     assert count_passes() - without == NUM_LAYERS  # the step's two examples share one pass
 
 
@@ -203,7 +203,7 @@ def test_each_optimizer_of_lmflow_gives_other_weights(shell: Shell, command: str
     """tests/optim compares each with its reference."""
     weights = {}
     for name in read_optimizers():
-        run = shell.train(command, f"optimizer.name={name}", "training.max_steps=2", f"run.dir=optimizers/{name}")
+        run = shell.train(command, f"optimizer.name={name}", "training.max_steps=2", f"output=optimizers/{name}")
         weights[name] = torch.nn.utils.parameters_to_vector(load_model(run / "export").parameters())
         assert weights[name].isfinite().all(), name
     weights["none"] = torch.nn.utils.parameters_to_vector(load_model("gpt2").parameters())

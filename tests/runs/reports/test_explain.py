@@ -139,7 +139,7 @@ def test_a_step_is_repeated_with_the_settings_that_it_had(run: Path, tmp_path: P
     """The run is continued twice: for longer, which changes the cosine, and with another rate and moved data. The
     checkpoints between are deleted, so the replay goes through all attempts."""
     copy = Path(shutil.copytree(run, tmp_path / "run"))
-    resume = {"run.dir": str(copy), "training.resume": "auto", "checkpoint.keep_last": 1, "training.num_epochs": 3}
+    resume = {"run.output": str(copy), "training.resume": "auto", "checkpoint.keep_last": 1, "training.num_epochs": 3}
     train(copy / "config.yaml", resume | {"training.max_steps": 13})
     moved = shutil.copy(run.parent / "rows.jsonl", tmp_path)
     train(

@@ -107,7 +107,7 @@ def test_a_card_has_no_folder_of_this_machine(tmp_path: Path, monkeypatch: pytes
     base = build_tiny_model(tmp_path / "base")
     settings = {
         "model.path": str(base),
-        "run.dir": "/home/alice/runs/a",
+        "run.output": "/home/alice/runs/a",
         "data.train": [f"{tmp_path}/data/rows.js*", "/home/alice/more.jsonl"],
         "data.system": "/no_think",
         "training.callbacks": ["/home/alice/hooks.py:Hook"],

@@ -20,7 +20,7 @@ def make_run(run_dir: Path, *overrides: str) -> TrainConfig:
         "training.method": "full",
         "model": {"path": "some/model"},
         "data": {"train": "d.json"},
-        "run": {"dir": str(run_dir)},
+        "run": {"output": str(run_dir)},
     }
     config = load_config(TrainConfig, base, overrides)
     with open_run_dir(config) as run:

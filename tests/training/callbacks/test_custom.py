@@ -32,7 +32,7 @@ def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def _check_stopped(lines: list[dict[str, Any]], config: TrainConfig) -> None:
-    run_dir = Path(config.run.dir)
+    run_dir = Path(config.run.output)
     assert [line["step"] for line in lines if "my/perplexity" in line] == [1]
     assert [path.name for path in list_checkpoints(run_dir / "checkpoints")] == ["step-00000001"]
     assert (run_dir / "stopped.txt").read_text() == "the loss is below 0.5"

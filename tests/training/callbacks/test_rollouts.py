@@ -79,7 +79,7 @@ def train_online(
     callbacks: tuple[Callback, ...] = (),
 ) -> None:
     """A worker without Ray and without engines."""
-    run = RunDir(Path(config.run.dir))
+    run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
     start = (lambda: RolloutCollector(config, run.rollouts, None, ())) if rank == 0 else None  # type: ignore[arg-type]
     job = WorkerJob(
@@ -178,7 +178,7 @@ def train_until_rewards_fail(rank: int, world_size: int, config: TrainConfig) ->
         patch.setattr(CheckpointWriter, "_complete", complete_late)
         with pytest.raises(UnscoredError):
             train_online(rank, world_size, config, callbacks=(FailsInTheThirdStep(),))
-    assert Path(config.run.dir, "checkpoints/step-00000002").is_dir(), "Ray Train now ends all workers"
+    assert Path(config.run.output, "checkpoints/step-00000002").is_dir(), "Ray Train now ends all workers"
 
 
 def test_no_rank_reports_failed_rewards_before_the_checkpoint_is_complete(

@@ -70,7 +70,7 @@ def test_a_local_ray_has_no_gpu_that_pytorch_cannot_use(ray_cluster: Any) -> Non
 def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
     tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path
 ) -> None:
-    settings = [f"model.path={tiny_model_dir}", f"data.train={write_dataset(PAIRS)}", f"run.dir={tmp_path / 'run'}"]
+    settings = [f"model.path={tiny_model_dir}", f"data.train={write_dataset(PAIRS)}", f"output={tmp_path / 'run'}"]
     with head_node(num_cpus=2, num_gpus=1) as head:
         environment = head.environment | {"RAY_ADDRESS": head.address}
         command = [str(BIN / "raylm"), "train", str(Path(__file__).parents[3] / "examples/tiny.yaml"), *settings]

@@ -24,7 +24,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_without_a_measurement_the_plan_shows_a_range_and_how_to_measure(model: Path, tmp_path: Path) -> None:
     data = tmp_path / "rows.jsonl"
     data.write_text('{"text": "Hello, world."}')
-    settings = {**PLAIN_FULL, "model.path": str(model), "data.train": str(data), "run.dir": str(tmp_path / "run")}
+    settings = {**PLAIN_FULL, "model.path": str(model), "data.train": str(data), "run.output": str(tmp_path / "run")}
     plan = raylm.plan(settings, ["data.max_seq_len=256"])
     assert 0 < plan.duration.min_s < plan.duration.max_s
     assert f"assumes {plan.duration.assumption}" in str(plan)

@@ -23,7 +23,7 @@ def _plan(folder: Path, sizes: dict[str, int], *settings: str) -> Plan:
         {**sizes, "vocab_size": 32000, "max_position_embeddings": 4096, "dtype": "float16"}
     ).save_pretrained(folder / "model")
     build_tokenizer().save_pretrained(folder / "model")
-    paths = [f"model.path={folder / 'model'}", f"run.dir={folder / 'run'}", "data.cache=false"]
+    paths = [f"model.path={folder / 'model'}", f"output={folder / 'run'}", "data.cache=false"]
     paths.append(f"data.train={ROOT / 'examples/data/identity.json'}")
     return raylm.plan(ROOT / "examples/methods/lisa_7b.yaml", [*paths, *settings], memory_gib=22.5)
 

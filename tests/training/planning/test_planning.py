@@ -61,7 +61,7 @@ def make_plan(one_block: Path, write_dataset: Any, tmp_path: Path) -> Any:
             **PLAIN_FULL,
             "model": {"path": str(one_block)},
             "data": {"train": str(data), "max_seq_len": 256, "loss_on": "all", "cache": False},
-            "run": {"dir": str(tmp_path / "run")},
+            "run": {"output": str(tmp_path / "run")},
             "training": {"global_batch_size": 1, "micro_batch_tokens": 256, "num_epochs": 1, "precision": "fp32"},
         }
         return raylm.plan(base, list(overrides), tokens_per_second=100.0, **options)
@@ -256,7 +256,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
             **PLAIN_FULL,
             "model.path": plan.model,
             "data": {"train": str(tmp_path / "data.json"), "loss_on": "all", "cache": str(tmp_path / "cache")},
-            "run.dir": str(tmp_path / "real"),
+            "run.output": str(tmp_path / "real"),
         },
         [*options, "training.precision=fp32"],
     )
@@ -359,7 +359,7 @@ def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) ->
     with pytest.raises(ConfigError, match=r"'eval/los' is not a metric of this run. Did you mean eval/loss"):
         make_plan("data.eval_ratio=0.5", "checkpoint.metric=eval/los")
     with pytest.raises(ConfigError, match="is a URI"):
-        make_plan("run.dir=s3://bucket/run")
+        make_plan("output=s3://bucket/run")
     with pytest.raises(ConfigError, match="memory_gib"):
         make_plan(memory_gib=-1)
     (tmp_path / "run").mkdir()

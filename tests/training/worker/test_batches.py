@@ -22,7 +22,7 @@ ROWS = Rows()
 
 def make_job(config: TrainConfig) -> WorkerJob:
     plan = make_plan(config, ROWS)
-    run = RunDir(Path(config.run.dir))
+    run = RunDir(Path(config.run.output))
     run.path.mkdir(exist_ok=True)
     return WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, None)
 

@@ -95,7 +95,7 @@ def test_the_preview_has_the_mask_and_a_yaml_file_in_which_texts_stay_texts(api:
     (tmp_path / "HOME.yaml").write_text(find_yaml(preview))
     config = load_config(TrainConfig, tmp_path / "HOME.yaml")
     assert (config.data.system, config.training.callbacks) == (system, ())
-    assert (config.run.dir, config.data.train[0].columns) == (str(api.folder / "HOME"), COLUMNS)
+    assert (config.run.output, config.data.train[0].columns) == (str(api.folder / "HOME"), COLUMNS)
     assert not (api.folder / "HOME").exists()
 
 

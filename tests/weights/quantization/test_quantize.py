@@ -234,7 +234,7 @@ def test_weights_that_no_loader_reads_are_not_copied(tmp_path: Path) -> None:
 
 
 def _evaluate(folder: Path, data: str, limit: int | None = None) -> float:
-    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_completions": 1, "limit": limit}
+    settings = {"model": str(folder), "data": data, "metrics": "nll", "sample_completions": 1, "max_rows": limit}
     lines = Path(raylm.evaluate({**settings, "output": str(folder.with_name("evals"))}).folders[folder.name])
     rows = [json.loads(line) for file in lines.glob("*.jsonl") for line in file.read_text().splitlines()]
     return sum(row["nats"] for row in rows) / sum(row["tokens"] for row in rows)
@@ -275,7 +275,7 @@ def test_of_a_large_dataset_the_line_names_the_limit(tmp_path: Path, monkeypatch
     monkeypatch.setattr(folder_loss, "MAX_CHARACTERS", 100)
     data = _write_rows(tmp_path / "rows.jsonl", _chats(20))
     result = raylm.quantize(build_tiny_model(tmp_path / "model"), tmp_path / "int8", "int8", data)
-    assert result.loss_note == f"8 rows of {data}, limit=8"
+    assert result.loss_note == f"8 rows of {data}, max_rows=8"
     assert result.loss_after == pytest.approx(_evaluate(tmp_path / "int8", data, limit=8), abs=1e-6)
 
 
