@@ -1,9 +1,15 @@
-"""Helpers to declare commands and their arguments."""
+"""Declares commands, and reads their settings.
+
+Every command with settings reads the same words: a model, run or YAML file first, and then `key=value` or `--key value`
+in any order. argparse only sees the command's own options, such as `--json`.
+"""
 
 import argparse
-import difflib
+import inspect
+import json
 import re
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -15,48 +21,194 @@ if TYPE_CHECKING:
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 """The result of `add_subparsers`, for which argparse has no public name."""
+MODEL_HELP = "Hub ID, folder, URI, GGUF file or run; or a YAML file with settings"
+_ASSIGNMENT = re.compile(r"(?P<name>[A-Za-z_][\w.-]*)=(?P<value>.*)", re.DOTALL)
+_OPTION = re.compile(r"--(?P<name>[A-Za-z][\w.-]*)(=(?P<value>.*))?", re.DOTALL)
+_BOOLEANS = ("true", "false")
 
 
 def add_group(commands: Commands, name: str, summary: str) -> Commands:
     """Adds the command group `raylm NAME …` and returns it."""
-    return commands.add_parser(name, help=summary).add_subparsers(required=True, metavar="COMMAND")
+    group = commands.add_parser(name, help=summary)
+    group.set_defaults(command=group)
+    return group.add_subparsers(title="commands", metavar="COMMAND")
 
 
 def add_command(
-    commands: Commands, name: str, run: Callable[[argparse.Namespace], int | None], summary: str
+    commands: Commands, name: str, run: Callable[[argparse.Namespace], int | None], summary: str, example: str
 ) -> argparse.ArgumentParser:
-    """Adds a command. `run` gets the parsed options and returns an exit code, or None for 0."""
+    """Adds a command.
+
+    Args:
+        commands: Its group.
+        name: Its last word.
+        run: Gets the parsed options, and returns an exit code, or None for 0.
+        summary: What it does, in lowercase.
+        example: Typical arguments, with which its help starts.
+    """
     description = f"{summary[0].upper()}{summary[1:]}."
-    command = commands.add_parser(name, help=summary, description=description)
+    command = commands.add_parser(name, help=summary, description=description, allow_abbrev=False)
     command.add_argument("--json", action="store_true", help="print the result as one JSON object on stdout")
-    command.set_defaults(run=run)
+    command.set_defaults(run=run, command=command, example=f"{command.prog} {example}".strip())
     return command
 
 
-def add_overrides(command: argparse.ArgumentParser, config_class: str = "raylm.config.train:TrainConfig") -> None:
-    """Adds `key=value` settings after the other arguments. config_class: the class that defines them."""
-    command.add_argument("overrides", nargs="*", metavar="key=value", help="settings that override the configuration")
-    command.set_defaults(config_class=config_class)
+def add_settings(
+    command: argparse.ArgumentParser,
+    config_class: str,
+    function: Callable[..., object] | None = None,
+    *,
+    first: tuple[str, str] = ("MODEL", MODEL_HELP),
+    takes_prompts: bool = False,
+) -> None:
+    """Lets a command take settings. Its options then have `config` (the first argument, or None), `overrides` (a list
+    of `key=value`) and `prompts`.
+
+    Args:
+        command: The result of `add_command`.
+        config_class: `module:Class`, so that the module is imported only when it's needed.
+        function: The command's Python function. The help lists its keywords.
+        first: The first argument's name and description.
+        takes_prompts: Whether further words are prompts rather than mistakes.
+    """
+    prompts = " [PROMPT ...]" if takes_prompts else ""
+    command.usage = f"%(prog)s [{first[0]}]{prompts} [key=value ...] [options]"
+    command.set_defaults(config_class=config_class, function=function, first=first, takes_prompts=takes_prompts)
 
 
 def find_class(name: str) -> "type[BaseConfig]":
-    """Returns a configuration class. name: `module:Class`, so that the module is imported only when it is needed."""
+    """Returns the configuration class named `module:Class`."""
     return resolve_name(name)
 
 
-def is_setting(item: str, config_class: str) -> bool:
-    """Tells settings from prompts, which can also contain `=`. Raises ConfigError for what looks like a misspelled
-    setting."""
-    key, sign, _ = item.partition("=")
-    first = key.split(".")[0]
-    known = find_class(config_class).model_fields
-    if not sign or first in known:
-        return bool(sign)
-    from raylm.config.migration import SERVER_ONLY
+def list_usual_settings(command: argparse.ArgumentParser) -> dict[str, str]:
+    """Returns the first sentence about each setting that a command's Python function spells out."""
+    from raylm.config.names import find_field, qualify_name
 
-    if first in SERVER_ONLY:
-        raise ConfigError(item, "is not a setting.", SERVER_ONLY[first])
-    near = difflib.get_close_matches(first, known, n=1, cutoff=0.8)
-    if near and re.fullmatch(r"[\w.-]+", key):
-        raise ConfigError(item, f"is not a setting. Did you mean {near[0]}?")
-    return False
+    function = command.get_default("function")
+    config_class = find_class(command.get_default("config_class"))
+    summaries = {}
+    for name, parameter in inspect.signature(function).parameters.items() if function else ():
+        field = find_field(config_class, qualify_name(config_class, name, ""))
+        if field and field.description and parameter.kind is parameter.KEYWORD_ONLY:
+            summaries[name] = re.split(r"(?<=\.)\s", field.description)[0].replace("\n", " ")
+    return summaries
+
+
+def read_settings(options: argparse.Namespace, words: Sequence[str], literal_words: Sequence[str]) -> list[str]:
+    """Sets `config`, `overrides` and `prompts` on a command's options.
+
+    Args:
+        options: What argparse has recognized.
+        words: The rest, up to `--`.
+        literal_words: The words after `--`, which are never settings.
+
+    Returns:
+        The command's own options that were spelled as settings, such as `dry_run=true`, in argparse's spelling.
+
+    Raises:
+        ConfigError: A word is neither a setting nor an argument of the command.
+    """
+    config_class = find_class(options.config_class)
+    own_options = _list_own_options(options)
+    arguments: list[str] = []
+    respelled: list[str] = []
+    options.overrides = []
+    remaining = deque(words)
+    while remaining:
+        word = remaining.popleft()
+        match = _OPTION.fullmatch(word) or _ASSIGNMENT.fullmatch(word)
+        if match is None or _is_sentence(options, word, match["name"]):
+            arguments.append(word)
+            continue
+        name = match["name"]
+        value = match["value"]
+        own_name = name.replace("-", "_")
+        if own_name in own_options:
+            respelled += _respell_option(own_name, value, remaining, is_switch=own_options[own_name])
+        elif name == "config":
+            arguments.insert(0, _take_value(name, remaining) if value is None else value)
+        else:
+            _check_name(options, name)
+            value = _take_setting_value(config_class, name, remaining) if value is None else value
+            options.overrides.append(f"{name}={value}")
+    if mistaken := [word for word in arguments if re.fullmatch(r"-+[A-Za-z]\S*", word)]:
+        raise ConfigError(mistaken[0], "is not an option.", f"See {options.command.prog} --help.")
+    _assign_arguments(options, deque([*arguments, *literal_words]))
+    return respelled
+
+
+def _list_own_options(options: argparse.Namespace) -> dict[str, bool]:
+    """Returns whether each of a command's argparse options is a switch, which takes no value."""
+    return {action.dest: action.nargs == 0 for action in options.command._actions}
+
+
+def _is_sentence(options: argparse.Namespace, word: str, name: str) -> bool:
+    """Tells the prompt "x=2, so what's 3x?" from the setting "system=Be brief."."""
+    from raylm.config.names import is_setting
+
+    has_spaces = len(word.split()) > 1 and not word.startswith("-")
+    is_known = name.replace("-", "_") in _list_own_options(options)
+    return options.takes_prompts and has_spaces and not (is_known or is_setting(find_class(options.config_class), name))
+
+
+def _check_name(options: argparse.Namespace, name: str) -> None:
+    from raylm.config.names import is_setting, suggest_setting
+
+    config_class = find_class(options.config_class)
+    if is_setting(config_class, name):
+        return
+    remedy = suggest_setting(config_class, name.replace("-", "_").split(".")[:1], list(config_class.model_fields))
+    if options.takes_prompts:
+        remedy += " If it's a prompt, put -- before it."
+    raise ConfigError(name, f"is not a setting of {options.command.prog}.", remedy)
+
+
+def _respell_option(name: str, value: str | None, remaining: deque[str], *, is_switch: bool) -> list[str]:
+    option = f"--{name.replace('_', '-')}"
+    if not is_switch:
+        return [f"{option}={_take_value(name, remaining) if value is None else value}"]
+    if value is not None and value.lower() not in _BOOLEANS:
+        raise ConfigError(f"{name}={value}", "is not valid.", "Use true or false.")
+    return [option] if value is None or value.lower() == "true" else []
+
+
+def _take_value(name: str, remaining: deque[str]) -> str:
+    if not remaining or _OPTION.fullmatch(remaining[0]):
+        raise ConfigError(f"--{name}", "needs a value.", f"Write --{name} VALUE or {name}=VALUE.")
+    return remaining.popleft()
+
+
+def _take_setting_value(config_class: "type[BaseConfig]", name: str, remaining: deque[str]) -> str:
+    """Returns the word after `--name`, or `true` if the setting is used as a switch."""
+    from raylm.config.base import collect_types
+    from raylm.config.names import find_field, qualify_name
+
+    field = find_field(config_class, qualify_name(config_class, name, ""))
+    types = collect_types(field.annotation) if field else {bool}
+    following = remaining[0] if remaining else ""
+    has_value = bool(remaining) and not (_OPTION.fullmatch(following) or _ASSIGNMENT.fullmatch(following))
+    if name.endswith("resume"):
+        return remaining.popleft() if has_value else "auto"
+    if bool not in types:
+        return _take_value(name, remaining)
+    if field and field.annotation in (bool, bool | None):
+        has_value = following.lower() in (*_BOOLEANS, "yes", "no", "on", "off", "0", "1")
+    return remaining.popleft() if has_value else "true"
+
+
+def _assign_arguments(options: argparse.Namespace, arguments: deque[str]) -> None:
+    from raylm.config.load import is_yaml_file
+
+    names = find_class(options.config_class).ARGUMENTS
+    has_file = bool(arguments) and is_yaml_file(arguments[0])
+    has_named_model = any(override.startswith("model=") for override in options.overrides)
+    starts_with_prompt = options.takes_prompts and has_named_model and not has_file
+    options.config = arguments.popleft() if arguments and not starts_with_prompt else None
+    for name in () if has_file else names[1:]:
+        if arguments:
+            options.overrides.insert(0, f"{name}={json.dumps(arguments.popleft(), ensure_ascii=False)}")
+    options.prompts = list(arguments)
+    if arguments and not options.takes_prompts:
+        remedy = f"Write settings as key=value, and lists as 'key=[a, b]', for example: {options.example}"
+        raise ConfigError(arguments[0], "is not a setting.", remedy)

@@ -3,14 +3,14 @@
 import contextlib
 import dataclasses
 import json
-import shlex
 import sys
 import textwrap
 from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
+import raylm
+from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_count, join_names
 from raylm.utils.ray_jobs import check_outlasts_job
@@ -21,51 +21,38 @@ if TYPE_CHECKING:
     from raylm.data.preview import PreviewRow
     from raylm.data.tokenization.source import TokenizerSource
 
-_CONFIG_HELP = "YAML configuration, or datasets followed by model.path=MODEL"
+_EXAMPLE = "Qwen/Qwen3-0.6B data=chats.jsonl"
 
 
 def add(commands: Commands) -> None:
     """Declares the `data` commands."""
     data = add_group(commands, "data", "inspect, convert and tokenize datasets")
-    preview = add_command(data, "preview", _preview, "show rows as the model sees them, with the trained tokens marked")
-    preview.add_argument("config", help=_CONFIG_HELP)
+    preview = add_command(
+        data, "preview", _preview, "show rows as the model sees them, with the trained tokens marked", _EXAMPLE
+    )
     preview.add_argument("--rows", type=int, default=3, help="number of rows (default 3)")
-    add_overrides(preview)
-    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and near duplicates")
-    stats.add_argument("config", help=_CONFIG_HELP)
-    add_overrides(stats)
-    convert = add_command(data, "convert", _convert, "write a dataset as JSON Lines")
+    stats = add_command(data, "stats", _show_stats, "count tokens, padding, long rows and near duplicates", _EXAMPLE)
+    convert = add_command(
+        data, "convert", _convert, "write a dataset as JSON Lines", "hf://tatsu-lab/alpaca alpaca.jsonl"
+    )
     convert.add_argument("source", help="file, folder, pattern, URL, hf://ORG/NAME, or {path: …, columns: …}")
     convert.add_argument("target", help="output file, such as rows.jsonl")
     convert.add_argument("--format", default="auto", help="dataset format (default: detected from each row's keys)")
     convert.add_argument(
         "--columns", nargs="+", default=[], metavar="KEY=NAME", help="column mapping, such as question=problem"
     )
-    prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache")
-    prepare.add_argument("config", help=_CONFIG_HELP)
-    add_overrides(prepare)
-    add_command(data, "templates", _list_templates, "list chat templates and dataset formats")
+    prepare = add_command(data, "prepare", _prepare, "tokenize the datasets into the cache", _EXAMPLE)
+    add_command(data, "templates", _list_templates, "list chat templates and dataset formats", "")
+    for command in (preview, stats, prepare):
+        add_settings(command, "raylm.config.train:TrainConfig", raylm.train)
 
 
-def _load_config(options: Namespace, command: str) -> "TrainConfig":
-    """Returns the configuration. Any other argument than a YAML file is a dataset, and becomes data.train; so do
-    further ones, such as the files of a pattern that the shell has expanded."""
+def _load_config(options: Namespace) -> "TrainConfig":
     from raylm.config.load import load_config
     from raylm.config.train import TrainConfig
     from raylm.training.resolve import make_inputs_absolute, resolve_lengths
-    from raylm.utils.filesystem import format_path
 
-    if options.config.endswith((".yaml", ".yml")):
-        return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
-    overrides = [item for item in options.overrides if "=" in item]
-    files = [options.config, *(item for item in options.overrides if "=" not in item)]
-    if not any(override.startswith("model.path=") for override in overrides):
-        named = shlex.join(map(format_path, files))
-        remedy = f"Add the model: raylm data {command} {named} model.path=MODEL"
-        raise ConfigError(format_path(files[0]), "a dataset needs a model to tokenize it.", remedy)
-    if len(files) > 1:
-        return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, {"data.train": files}, overrides)))
-    return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, {}, [f"data.train={files[0]}", *overrides])))
+    return resolve_lengths(make_inputs_absolute(load_config(TrainConfig, options.config, options.overrides)))
 
 
 def _preview(options: Namespace) -> None:
@@ -73,7 +60,7 @@ def _preview(options: Namespace) -> None:
     from raylm.data.sources.resolve import list_files
     from raylm.data.sources.rows import read_first_rows
 
-    config = _load_config(options, "preview")
+    config = _load_config(options)
     rows = list(preview_rows(config.data, _locate_tokenizer(config), count=options.rows))
     if options.json:
         print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
@@ -103,7 +90,7 @@ def _show_stats(options: Namespace) -> None:
     from raylm.data.stats import compute_data_stats, format_data_stats
     from raylm.evaluation.training_rows import read_task_rows
 
-    config = _load_config(options, "stats")
+    config = _load_config(options)
     source = _locate_tokenizer(config)
     with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints
         tasks = read_task_rows(config.evaluation) if config.evaluation else {}
@@ -153,7 +140,7 @@ def _prepare(options: Namespace) -> None:
     from raylm.data.tokenization.window_reader import WindowReader, open_dataset
     from raylm.utils.cluster import connect_to_ray
 
-    config = _load_config(options, "prepare")
+    config = _load_config(options)
     source = _locate_tokenizer(config)
     warn_about_unknown_variables(config.data.template, source.load(), source.name, config.data.chat_template_kwargs)
     summaries: dict[str, Any] = {}

@@ -11,13 +11,15 @@ import errno
 import logging
 import os
 import select
+import shutil
 import signal
 import sys
+import textwrap
 from collections.abc import Sequence
 
 import raylm
 from raylm.cli import data, evaluation, inference, runs, serving, training, ui, weights
-from raylm.cli.arguments import find_class
+from raylm.cli.arguments import list_usual_settings, read_settings
 from raylm.errors import RaylmError, suggest_name
 from raylm.utils.display import make_log_formatter
 
@@ -39,12 +41,12 @@ _COMMANDS = (
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code."""
-    options = parse(arguments)
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(make_log_formatter())
     logging.basicConfig(handlers=[handler])  # of other libraries, only warnings
     logging.getLogger("raylm").setLevel(logging.INFO)
     try:
+        options = parse(arguments)
         code: int = options.run(options) or 0
         sys.stdout.flush()
     except RaylmError as error:
@@ -80,41 +82,36 @@ def _discard_output() -> bool:
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """Returns the options of a command line. Exits with a usage message if it is invalid.
+    """Returns the options of a command line. Prints the help and exits if it names no command.
 
-    argparse does not assign positional arguments after an option. They are added to the prompts or settings before it.
+    Raises ConfigError for an unknown setting, and exits with a usage message for other mistakes.
     """
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    end = words.index("--") if "--" in words else len(words)
     parser = _build_parser()
-    options, extra = parser.parse_known_args(arguments)
-    positional = next((name for name in ("prompts", "overrides") if name in options), None)
-    unknown = [item for item in extra if item.startswith("-") or ("=" not in item and positional != "prompts")]
-    if extra and (unknown or positional is None):
-        parser.error(f"unrecognized arguments: {' '.join(unknown or extra)}{_suggest_setting(unknown, options)}")
-    if positional is not None:
-        setattr(options, positional, [*getattr(options, positional), *extra])
+    options, rest = parser.parse_known_args(words[:end])
+    if "run" not in options and not rest:
+        options.command.print_help()
+        parser.exit()
+    if "config_class" not in options:
+        return parser.parse_args(words)
+    if respelled := read_settings(options, rest, words[end + 1 :]):
+        options.command.parse_args(respelled, options)
     return options
 
 
-def _suggest_setting(unknown: Sequence[str], options: argparse.Namespace) -> str:
-    """Returns `. Did you mean training.max_steps=3?` for `--max_steps=3`. Empty if no setting is similar."""
-    from raylm.config.load import find_nearest_key
-
-    if not unknown or "config_class" not in options:
-        return ""
-    name, _, value = unknown[0].lstrip("-").partition("=")
-    key = find_nearest_key(name.replace("-", "_").split("."), find_class(options.config_class))
-    return f". Did you mean {key}={value or '…'}?" if key else ""
-
-
 class _Parser(argparse.ArgumentParser):
-    """Lists the settings of a command in its help. Suggests the nearest command for an unknown one, as argparse does
-    from Python 3.14 on."""
+    """Starts a command's help with an example, and ends it with its settings. Suggests the nearest command for an
+    unknown one, as argparse does from Python 3.14 on."""
 
     def format_help(self) -> str:
-        if config_class := self.get_default("config_class"):
-            names = ", ".join(find_class(config_class).model_fields)
-            self.epilog = f"settings: {names}. Run `raylm config explain KEY` for details."
-        return super().format_help()
+        parts = [f"example: {self.get_default('example')}\n", super().format_help()]
+        if first := self.get_default("first"):
+            settings = list_usual_settings(self)
+            parts.append(_format_list("arguments", dict([first])))
+            parts += [_format_list("common settings (key=value or --key value)", settings)] if settings else []
+            parts.append("For any setting, run `raylm config explain KEY`, or see docs/configuration.md.\n")
+        return "\n".join(parts if self.get_default("example") else parts[1:])
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
         if action.choices is not None and value not in action.choices:
@@ -122,12 +119,23 @@ class _Parser(argparse.ArgumentParser):
             raise argparse.ArgumentError(action, f"unknown value {value!r}. {remedy}")
 
 
+def _format_list(title: str, descriptions: dict[str, str]) -> str:
+    width = shutil.get_terminal_size().columns - 2
+    indent = " " * 24
+    lines = [
+        textwrap.fill(text, width, initial_indent=f"  {name} ".ljust(len(indent)), subsequent_indent=indent)
+        for name, text in descriptions.items()
+    ]
+    return "\n".join([f"{title}:", *lines, ""])
+
+
 def _build_parser() -> argparse.ArgumentParser:
     parser: argparse.ArgumentParser = _Parser(
-        prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray."
+        prog="raylm", description="Fine-tune, evaluate and serve large language models on Ray.", allow_abbrev=False
     )
+    parser.set_defaults(command=parser, example="raylm train MODEL data=chats.jsonl output=runs/mine")
     parser.add_argument("--version", action="version", version=f"raylm {raylm.__version__}")
-    commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(title="commands", metavar="COMMAND")
     for add in _COMMANDS:
         add(commands)
     return parser

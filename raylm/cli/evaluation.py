@@ -8,7 +8,7 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -19,34 +19,32 @@ _FAIL_IF_HELP = "exit with code 3 if the new model is worse, or 4 if the compari
 
 def add(commands: Commands) -> None:
     """Declares evaluate and judge."""
-    evaluate = add_command(
-        commands, "evaluate", _evaluate, "evaluate a model on tasks or datasets, or compare two models"
-    )
-    evaluate.add_argument("model", nargs="?", help="run directory, Hub ID, folder, URI or GGUF file")
-    evaluate.add_argument("--against", metavar="MODEL", help="model to compare with, such as the base model")
+    summary = "evaluate a model on tasks or datasets, or compare two models"
+    evaluate = add_command(commands, "evaluate", _evaluate, summary, "runs/mine data=test.jsonl metrics=exact_match")
     evaluate.add_argument("--compare", nargs=2, metavar=("OLD", "NEW"), help="compare two result folders")
     evaluate.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
-    add_overrides(evaluate, "raylm.config.evaluation:EvaluateConfig")
-    judge = add_command(commands, "judge", _judge, "compare two models' completions with an LLM judge")
-    judge.add_argument("old", help="the old model's completions, from raylm generate")
-    judge.add_argument("new", help="the new model's completions for the same data")
+    add_settings(evaluate, "raylm.config.evaluation:EvaluateConfig", raylm.evaluate)
+    summary = "compare two models' completions with an LLM judge"
+    judge = add_command(commands, "judge", _judge, summary, "old.jsonl new.jsonl model=gpt-4.1-mini")
     judge.add_argument("--fail-if", choices=["worse"], help=_FAIL_IF_HELP)
-    add_overrides(judge, "raylm.config.evaluation:JudgeConfig")
+    first = ("OLD NEW", "two models' completions for the same data, from raylm generate; or a YAML file with settings")
+    add_settings(judge, "raylm.config.evaluation:JudgeConfig", raylm.judge, first=first)
 
 
 def _evaluate(options: Namespace) -> int:
+    from raylm.config.evaluation import EvaluateConfig
+    from raylm.config.load import load_config
+
     with contextlib.redirect_stdout(sys.stderr):
-        if options.fail_if and not (options.compare or options.against):
-            raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")
-        if options.compare and (options.model or options.against):
+        if options.compare and (options.config or options.overrides):
             raise ConfigError("--compare", "reads saved results, so it doesn't take a model or settings.")
         if options.compare:
             result = raylm.compare(*options.compare)
-        elif options.model:
-            against = {"against": options.against} if options.against else {}
-            result = raylm.evaluate({"model": options.model, **against}, options.overrides)
         else:
-            raise ConfigError("raylm evaluate", "needs a model.", "Pass one, or use --compare OLD NEW.")
+            config = load_config(EvaluateConfig, options.config, options.overrides)
+            if options.fail_if and not config.against:
+                raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")
+            result = raylm.evaluate(config)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
     if options.fail_if:
         return _report_check(result.check, options)
@@ -54,7 +52,7 @@ def _evaluate(options: Namespace) -> int:
 
 
 def _judge(options: Namespace) -> int:
-    result = raylm.judge({"old": options.old, "new": options.new}, options.overrides)
+    result = raylm.judge(options.config, options.overrides)
     print(json.dumps(dataclasses.asdict(result)) if options.json else result)
     if options.fail_if:
         return _report_check(result.check, options)

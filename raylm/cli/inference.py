@@ -7,36 +7,22 @@ import sys
 from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
+from raylm.cli.arguments import Commands, add_command, add_settings
 
 
 def add(commands: Commands) -> None:
     """Declares generate and score."""
-    generate = add_command(
-        commands,
-        "generate",
-        _generate,
-        "run batch inference on prompts or a dataset (resumable)",
-    )
-    generate.add_argument("model", help="Hub ID, folder, URI, or GGUF file")
-    generate.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use")
-    generate.add_argument(
-        "prompts", nargs="*", help="prompts, and settings such as max_tokens=100", metavar="PROMPT|key=value"
-    )
-    generate.set_defaults(config_class="raylm.config.generate:GenerateConfig")
-    score = add_command(
-        commands,
-        "score",
-        _score,
-        "score a dataset's completions with a reward model (resumable)",
-    )
-    score.add_argument("model", help="reward model: run directory, exported folder or Hub ID")
-    add_overrides(score, "raylm.config.score:ScoreConfig")
+    summary = "run batch inference on prompts or a dataset (resumable)"
+    generate = add_command(commands, "generate", _generate, summary, "runs/mine data=test.jsonl output=replies.jsonl")
+    add_settings(generate, "raylm.config.generate:GenerateConfig", raylm.generate, takes_prompts=True)
+    summary = "score a dataset's completions with a reward model (resumable)"
+    score = add_command(commands, "score", _score, summary, "runs/reward data=replies.jsonl output=scores.jsonl")
+    add_settings(score, "raylm.config.score:ScoreConfig", raylm.score)
 
 
 def _score(options: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):
-        result = raylm.score({"model": options.model}, options.overrides)
+        result = raylm.score(options.config, options.overrides)
     failed = sum(result.failed.values())
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
@@ -49,18 +35,15 @@ def _score(options: Namespace) -> int:
 
 
 def _generate(options: Namespace) -> int:
-    settings = [item for item in options.prompts if is_setting(item, "raylm.config.generate:GenerateConfig")]
-    prompts = [item for item in options.prompts if item not in settings]
-    arguments = {"prompts": prompts, "adapter": options.adapter}
+    from raylm.config.generate import GenerateConfig
+    from raylm.config.load import load_config
+
+    prompts = {"prompts": options.prompts} if options.prompts else {}
+    config = load_config(GenerateConfig, options.config, options.overrides, prompts)
     with contextlib.redirect_stdout(sys.stderr):  # Ray prints messages about lost workers
-        result = raylm.generate({"model": options.model, **{k: v for k, v in arguments.items() if v}}, settings)
-    failed = sum(result.failed.values())
-    if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
-    else:
+        result = raylm.generate(config)
+    print(json.dumps(dataclasses.asdict(result)) if options.json else result)
+    if result.failed and not options.json:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
-        rate = f" ({result.tokens_per_second:.0f} tokens/s)" if result.tokens_per_second else ""
-        print(f"{result.prompts - failed} completions, {result.completion_tokens} tokens{rate}: {result.output}")
-        if failed:
-            print(f"{failed} rows failed (see the output for details): {kinds}", file=sys.stderr)
-    return 3 if failed else 0
+        print(f"{sum(result.failed.values())} rows failed (see the output for details): {kinds}", file=sys.stderr)
+    return 3 if result.failed else 0

@@ -8,7 +8,7 @@ from argparse import Namespace
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.errors import ConfigError, suggest_name
 from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.filesystem import get_scheme
@@ -20,7 +20,11 @@ from raylm.utils.urls import to_local_path
 def add(commands: Commands) -> None:
     """Declares export, explain, replay, runs and report."""
     export = add_command(
-        commands, "export", _export, "export a checkpoint to RUN/export, a GGUF file or the Hugging Face Hub"
+        commands,
+        "export",
+        _export,
+        "export a checkpoint to RUN/export, a GGUF file or the Hugging Face Hub",
+        "runs/mine --gguf mine.gguf type=q8_0",
     )
     export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or a model folder with --gguf or --push")
     export.add_argument(
@@ -40,27 +44,34 @@ def add(commands: Commands) -> None:
         help="quantize the model for vLLM: fp8, int8 or int4",
     )
     export.add_argument("--push", metavar="ORG/NAME", help="upload the model to the Hugging Face Hub")
-    explain = add_command(commands, "explain", _explain, "show the rows a run trained on, with their losses")
+    explain = add_command(
+        commands, "explain", _explain, "show the rows a run trained on, with their losses", "runs/mine"
+    )
     explain.add_argument("run_dir", metavar="RUN", help="run directory (shows its hardest rows by default)")
     explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
     explain.add_argument("--row", metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
-    replay = add_command(commands, "replay", _replay, "rerun a training step and compare the metrics")
-    replay.add_argument("run_dir", metavar="RUN", help="run directory")
-    replay.add_argument("--step", type=int, required=True, help="step to rerun")
-    add_overrides(replay)
+    replay = add_command(
+        commands, "replay", _replay, "rerun a training step and compare the metrics", "runs/mine --step 40"
+    )
+    replay.add_argument("--step", type=int, help="step to rerun (required)")
+    add_settings(replay, "raylm.config.train:TrainConfig", first=("RUN", "run directory"))
     for command in (export, explain, replay):
         command.add_argument(
             "--trust-remote-code", action="store_true", help="allow the run's custom Python code to execute"
         )
-    runs = add_command(commands, "runs", _list_runs, "list the runs in a folder, with their results and models")
+    runs = add_command(
+        commands, "runs", _list_runs, "list the runs in a folder, with their results and models", "--sort eval_loss"
+    )
     runs.add_argument("folder", nargs="?", default="runs", help="folder or URI to list (default: runs)")
     runs.add_argument(
         "--sort", default="date", metavar="KEY", help="--json field to sort by, such as eval_loss (ascending)"
     )
     runs.add_argument("--of", metavar="MODEL", help="find the run that produced this model or adapter folder")
     runs.add_argument("--settings", action="store_true", help="also list the settings that differ between runs")
-    report = add_command(commands, "report", _write_report, "write a run's report.html, even while it's training")
+    report = add_command(
+        commands, "report", _write_report, "write a run's report.html, even while it's training", "runs/mine"
+    )
     report.add_argument("run_dir", metavar="RUN", help="run directory or URI")
 
 
@@ -164,11 +175,13 @@ def _explain(options: Namespace) -> None:
 def _replay(options: Namespace) -> int:
     from raylm.utils.formatting import align_columns
 
+    if options.config is None or options.step is None:
+        raise ConfigError("raylm replay", "needs a run and a step.", f"For example: {options.example}")
     with set_default_variables(WORKER_ENVIRONMENT):
         from raylm.training.replay import replay
 
         result = replay(
-            options.run_dir,
+            options.config,
             options.step,
             options.overrides,
             trust_remote_code=options.trust_remote_code,

@@ -7,7 +7,10 @@ from argparse import Namespace
 from typing import Any
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides, is_setting
+from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.config.load import load_config
+from raylm.config.names import qualify_name
+from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.utils.formatting import join_names
 from raylm.utils.urls import to_local_path
@@ -15,32 +18,31 @@ from raylm.utils.urls import to_local_path
 
 def add(commands: Commands) -> None:
     """Declares serve, deploy, verify and chat."""
-    serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API")
-    serve.add_argument("model", help="Hub ID, folder, run directory, URI, GGUF file, or YAML configuration")
-    serve.add_argument("--adapter", metavar="DIR", help="LoRA adapter to serve with the model")
+    serve = add_command(commands, "serve", _serve, "serve a model with an OpenAI-compatible API", "runs/mine port=8080")
     serve.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
     )
-    add_overrides(serve, "raylm.config.serving:ServeConfig")
-    deploy = add_command(commands, "deploy", _deploy, "serve a model on a running cluster, or upgrade an application")
-    deploy.add_argument("model", nargs="?", help="Hub ID, folder, run directory, URI, GGUF file, or YAML configuration")
+    add_settings(serve, "raylm.config.serving:ServeConfig", raylm.serve)
+    summary = "serve a model on a running cluster, or upgrade an application"
+    deploy = add_command(commands, "deploy", _deploy, summary, "/shared/runs/mine cluster_address=auto")
     others = deploy.add_mutually_exclusive_group()
     others.add_argument("--status", action="store_true", help="list raylm's applications, or just app_name=NAME")
     others.add_argument("--delete", action="store_true", help="delete an application")
     others.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
     )
-    add_overrides(deploy, "raylm.config.serving:ServeConfig")
+    add_settings(deploy, "raylm.config.serving:ServeConfig", raylm.serve)
     verify = add_command(
         commands,
         "verify",
         _verify,
         "check that a server is serving the model you trained (exit code: 0 yes, 3 no, 4 cannot tell)",
+        "http://127.0.0.1:8000 runs/mine",
     )
     verify.add_argument("url", metavar="URL", help="server URL; append #NAME to pick one of its models")
     verify.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or an exported model or adapter folder")
     verify.add_argument("--api-key-file", help="file containing the server's API key")
-    chat = add_command(commands, "chat", _chat, "chat with a model or a running server")
+    chat = add_command(commands, "chat", _chat, "chat with a model or a running server", "runs/mine")
     chat.add_argument("target", metavar="MODEL_OR_URL", help="Hub ID, folder, run directory, GGUF file, or server URL")
     chat.add_argument("--adapter", metavar="DIR", help="LoRA adapter to use (with a URL: its name on the server)")
     chat.add_argument("--system", help="system prompt (default for a local model or adapter: its data.system)")
@@ -54,14 +56,13 @@ def add(commands: Commands) -> None:
 
 
 def _serve(options: Namespace) -> None:
-    settings = _list_overrides(options)
+    config = load_config(ServeConfig, options.config, options.overrides)
     if options.dry_run:
-        from raylm.config.serving import load_serve_config
         from raylm.serving.server import plan_endpoint
 
-        _print_result(plan_endpoint(load_serve_config(options.model, settings)).summarize(), options)
+        _print_result(plan_endpoint(config).summarize(), options)
         return
-    with raylm.serve(options.model, settings) as server:
+    with raylm.serve(config) as server:
         if options.json:
             result = {"url": server.url, "model": server.adapter or server.model, "models": server.models}
             print(json.dumps(result), flush=True)
@@ -75,40 +76,37 @@ def _serve(options: Namespace) -> None:
             print("stopping", file=sys.stderr)
 
 
-def _list_overrides(options: Namespace) -> list[str]:
-    """Returns the settings, including --adapter."""
-    if options.adapter:
-        return [f"adapter={json.dumps(options.adapter)}", *options.overrides]
-    return list(options.overrides)
-
-
 def _deploy(options: Namespace) -> None:
-    from raylm.config.serving import load_serve_config
-    from raylm.serving.deploy import delete_deployment, list_deployments, plan_deployment
-
-    arguments = [item for item in (options.model, *options.overrides) if item is not None]
     if options.status or options.delete:
-        values = dict(item.split("=", 1) for item in arguments if "=" in item)
-        address = values.get("cluster_address")
-        app_name = values.get("app_name")
-        if app_name == "":  # such as a variable of a script that is not set
-            raise ConfigError("app_name", "is empty.", "Name the application.")
-        if others := [item for item in arguments if not item.startswith(("app_name=", "cluster_address="))]:
-            remedy = "Only app_name=… and cluster_address=… are allowed."
-            raise ConfigError(others[0], "can't be combined with this option.", remedy)
-        if options.delete:
-            deleted = delete_deployment(address, app_name)
-            _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)
-        else:
-            applications = [dataclasses.asdict(each) for each in list_deployments(address, app_name)]
-            _print_result({"applications": applications}, options)
+        _manage_deployments(options)
         return
-    if not arguments or "=" in arguments[0].partition("://")[0]:
-        raise ConfigError("raylm deploy", "needs a model.", "Pass one, or use --status or --delete.")
+    config = load_config(ServeConfig, options.config, options.overrides)
     if options.dry_run:
-        _print_result(plan_deployment(load_serve_config(arguments[0], arguments[1:])).summarize(), options)
+        from raylm.serving.deploy import plan_deployment
+
+        _print_result(plan_deployment(config).summarize(), options)
     else:
-        _print_result(dataclasses.asdict(raylm.deploy(arguments[0], arguments[1:])), options)
+        _print_result(dataclasses.asdict(raylm.deploy(config)), options)
+
+
+def _manage_deployments(options: Namespace) -> None:
+    from raylm.serving.deploy import delete_deployment, list_deployments
+
+    pairs = (item.split("=", 1) for item in options.overrides)
+    values = {qualify_name(ServeConfig, name): value for name, value in pairs}
+    address = values.pop("cluster_address", None)
+    app_name = values.pop("app_name", None)
+    if app_name == "":  # such as a variable of a script that is not set
+        raise ConfigError("app_name", "is empty.", "Name the application.")
+    if other := options.config or next(iter(values), None):
+        remedy = "Only app_name=… and cluster_address=… are allowed."
+        raise ConfigError(other, "can't be combined with this option.", remedy)
+    if options.delete:
+        deleted = delete_deployment(address, app_name)
+        _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)
+    else:
+        applications = [dataclasses.asdict(each) for each in list_deployments(address, app_name)]
+        _print_result({"applications": applications}, options)
 
 
 def _print_result(result: dict[str, Any], options: Namespace) -> None:

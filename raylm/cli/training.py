@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_group, add_overrides
-from raylm.config.load import dump_yaml, load_config
+from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.config.load import dump_yaml, is_yaml_file, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.folder import has_score_head, read_json
@@ -22,16 +22,16 @@ from raylm.utils.cluster import WORKER_ENVIRONMENT, set_default_variables
 from raylm.utils.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.urls import hide_secrets
 
+_TRAIN_CONFIG = "raylm.config.train:TrainConfig"
+
 
 def add(commands: Commands) -> None:
     """Declares train, plan and sweep."""
-    train = add_command(
-        commands, "train", _train, "fine-tune a model: SFT, preference optimization, RLHF or distillation"
-    )
-    train.add_argument("config", help="YAML configuration")
-    add_overrides(train)
-    plan = add_command(commands, "plan", _plan, "check a run and estimate its steps, time and memory before training")
-    plan.add_argument("config", help="YAML configuration")
+    summary = "fine-tune a model: SFT, preference optimization, RLHF or distillation"
+    train = add_command(commands, "train", _train, summary, "Qwen/Qwen3-0.6B data=chats.jsonl output=runs/mine")
+    add_settings(train, _TRAIN_CONFIG, raylm.train)
+    summary = "check a run and estimate its steps, time and memory before training"
+    plan = add_command(commands, "plan", _plan, summary, "Qwen/Qwen3-8B data=chats.jsonl --memory-gib 24")
     plan.add_argument(
         "--tokens-per-second",
         type=float,
@@ -39,26 +39,27 @@ def add(commands: Commands) -> None:
         help="measured throughput across all ranks, for the time estimate",
     )
     plan.add_argument("--memory-gib", type=float, metavar="X", help="GiB of memory per rank (default: this machine's)")
-    add_overrides(plan)
-    sweep = add_command(commands, "sweep", _sweep, "search for the best hyperparameters with Ray Tune")
-    sweep.add_argument("config", nargs="?", help="the sweep's YAML configuration")
-    sweep.add_argument("--resume", metavar="DIR", help="resume the sweep in this folder")
+    add_settings(plan, _TRAIN_CONFIG, raylm.train)
+    summary = "search for the best hyperparameters with Ray Tune"
+    example = "Qwen/Qwen3-0.6B data=chats.jsonl eval_ratio=0.1 space.learning_rate=suggested trials=8"
+    sweep = add_command(commands, "sweep", _sweep, summary, example)
+    sweep.add_argument("--resume", metavar="auto|DIR", help="continue the sweep in `output` if there is one, or in DIR")
     sweep.add_argument("--retry-failed", action="store_true", help="with --resume: also retry failed trials")
     sweep.add_argument(
         "--dry-run", action="store_true", help="check the sweep and print what would run, without starting it"
     )
-    add_overrides(sweep, "raylm.config.sweep:SweepConfig")
+    add_settings(sweep, "raylm.config.sweep:SweepConfig", raylm.sweep)
 
 
 def add_config(commands: Commands) -> None:
     """Declares config show, config explain and config schema."""
     config = add_group(commands, "config", "inspect configurations")
-    show = add_command(config, "show", _show, "print the resolved configuration")
-    show.add_argument("config", help="YAML configuration")
-    add_overrides(show)
-    explain_setting = add_command(config, "explain", _explain, "describe a setting")
+    show = add_command(config, "show", _show, "print the resolved configuration", "Qwen/Qwen3-0.6B data=chats.jsonl")
+    add_settings(show, _TRAIN_CONFIG, raylm.train)
+    explain_setting = add_command(config, "explain", _explain, "describe a setting", "learning_rate")
     explain_setting.add_argument("key", help="setting or section, such as optimizer.learning_rate")
-    schema = add_command(config, "schema", _print_schema, "print the header that lets your editor validate a YAML file")
+    summary = "print the header that lets your editor validate a YAML file"
+    schema = add_command(config, "schema", _print_schema, summary, "train")
     schema.add_argument("kind", choices=list_schemas(), help="kind of YAML file")
 
 
@@ -119,18 +120,15 @@ def _plan(options: Namespace) -> int:
 
 
 def _sweep(options: Namespace) -> int:
-    source = options.config
-    overrides = list(options.overrides)
-    if source and "=" in source and not Path(source).is_file():  # --resume needs no configuration
-        overrides.insert(0, source)
-        source = None
     if options.dry_run and options.resume:
         raise ConfigError("--dry-run", "can't be combined with --resume.", "Remove one of them.")
     if options.dry_run:
-        _print_outline(source, overrides, as_json=options.json)
+        _print_outline(options.config, options.overrides, as_json=options.json)
         return 0
     with _exit_cleanly():
-        result = raylm.sweep(source, overrides, resume=options.resume, retry_failed=options.retry_failed)
+        result = raylm.sweep(
+            options.config, options.overrides, resume=options.resume, retry_failed=options.retry_failed
+        )
     all_failed = result.best is None and "failed" in result.states
     if all_failed:
         print(f"error: all trials failed. See {result.results} for details.", file=sys.stderr)
@@ -142,15 +140,13 @@ def _sweep(options: Namespace) -> int:
 
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
-    from raylm.config.sweep import SweepConfig, qualify_overrides
+    from raylm.config.sweep import SweepConfig
 
-    if source is None:
-        raise ConfigError("sweep --dry-run", "needs a configuration.", "Pass a YAML file.")
-    config = load_config(SweepConfig, source, qualify_overrides(overrides))
+    config = load_config(SweepConfig, source, overrides)
     from raylm.tuning.run import outline_sweep
     from raylm.tuning.space import format_settings
 
-    outline = outline_sweep(config, source)
+    outline = outline_sweep(config, str(source) if is_yaml_file(source) else "")
     if as_json:
         print(json.dumps(hide_secrets(dataclasses.asdict(outline))))
         return

@@ -1,7 +1,6 @@
 """`raylm ui`, which starts the web UI."""
 
 import json
-import os
 import sys
 import tempfile
 from argparse import Namespace
@@ -9,7 +8,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_overrides
+from raylm.cli.arguments import Commands, add_command, add_settings
 
 if TYPE_CHECKING:
     from raylm.ui.server.run import UiEndpoint
@@ -17,23 +16,16 @@ if TYPE_CHECKING:
 
 def add(commands: Commands) -> None:
     """Declares ui."""
-    ui = add_command(commands, "ui", _serve_ui, "start the web UI and its API to train, compare runs and chat")
-    ui.add_argument("folder", nargs="?", help="runs folder (default: runs), or YAML configuration")
-    ui.add_argument("--read-only", action="store_true", help="don't allow uploads or starting runs and servers")
-    add_overrides(ui, "raylm.config.ui:UiConfig")
+    ui = add_command(commands, "ui", _serve_ui, "start the web UI and its API to train, compare runs and chat", "runs")
+    first = ("FOLDER", "the runs folder (default: runs), or a YAML file with settings")
+    add_settings(ui, "raylm.config.ui:UiConfig", raylm.serve_ui, first=first)
 
 
 def _serve_ui(options: Namespace) -> None:
-    from raylm.config.ui import load_ui_config
+    from raylm.config.load import load_config
+    from raylm.config.ui import UiConfig
 
-    folder = options.folder
-    settings = list(options.overrides)
-    if folder and "=" in folder and not os.path.exists(folder):  # a setting, because FOLDER is optional
-        settings.insert(0, folder)
-        folder = None
-    if options.read_only:
-        settings.append("read_only=true")
-    config = load_ui_config(folder or {}, settings)
+    config = load_config(UiConfig, options.config, options.overrides)
     with raylm.serve_ui(config) as page, ExitStack() as cleanup:
         token_file = config.token_file
         # A file or pipe is a log (from a Ray job, a container or systemd). Only a terminal gets the token.

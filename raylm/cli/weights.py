@@ -5,35 +5,31 @@ import json
 from argparse import Namespace
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_group
+from raylm.cli.arguments import Commands, add_command, add_group, add_settings
 from raylm.utils.formatting import format_percent
 
 
 def add_vocabulary(commands: Commands) -> None:
     """Declares vocab extend."""
     vocabulary = add_group(commands, "vocab", "extend vocabularies")
-    extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model")
-    extend.add_argument("model", help="Hub ID, folder, or GGUF file")
-    extend.add_argument("--output", required=True, help="folder for the extended model")
-    extend.add_argument("--corpus", nargs="+", metavar="FILE", help="datasets to learn tokens from, in any format")
-    extend.add_argument("--size", type=int, metavar="N", help="number of tokens to learn")
-    extend.add_argument(
-        "--min-frequency", type=int, metavar="N", help="learn a token only if it saves at least N tokens"
-    )
-    extend.add_argument("--tokens", metavar="FILE", help="text file; each line becomes one token")
-    extend.add_argument("--special", nargs="+", metavar="TOKEN", help="control tokens, such as '<|act|>'")
+    example = "openai-community/gpt2 corpus=papers.jsonl size=1000 output=extended"
+    extend = add_command(vocabulary, "extend", _extend, "add tokens to a tokenizer and its model", example)
+    extend.add_argument("--tokens-file", metavar="FILE", help="text file with `tokens`, one per line")
+    add_settings(extend, "raylm.config.vocabulary:VocabularyConfig", raylm.extend_vocabulary)
 
 
 def add_optimizers(commands: Commands) -> None:
     """Declares optim list."""
     optimizers = add_group(commands, "optim", "inspect optimizers")
-    add_command(optimizers, "list", _list_optimizers, "list the optimizers, their state and supported strategies")
+    add_command(optimizers, "list", _list_optimizers, "list the optimizers, their state and supported strategies", "")
 
 
 def add_adapters(commands: Commands) -> None:
     """Declares adapter merge."""
     adapter = add_group(commands, "adapter", "work with LoRA adapters")
-    merge = add_command(adapter, "merge", _merge, "merge an adapter into its base model")
+    merge = add_command(
+        adapter, "merge", _merge, "merge an adapter into its base model", "runs/mine/adapter --output merged"
+    )
     merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
     merge.add_argument("--output", required=True, help="folder for the merged model")
     merge.add_argument("--base", help="base model (default: from the adapter's configuration)")
@@ -44,11 +40,8 @@ def _extend(options: Namespace) -> None:
     from raylm.config.data import SourceConfig
     from raylm.weights.vocabulary.corpus import iterate_texts
 
-    names = ("model", "output", "corpus", "size", "min_frequency", "special")
-    arguments = {name: getattr(options, name) for name in names if getattr(options, name) is not None}
-    if options.tokens:
-        arguments["tokens"] = tuple(iterate_texts([SourceConfig(path=options.tokens)]))
-    result = raylm.extend_vocabulary(arguments)
+    tokens = {"tokens": tuple(iterate_texts([SourceConfig(path=options.tokens_file)]))} if options.tokens_file else {}
+    result = raylm.extend_vocabulary(options.config, options.overrides, **tokens)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))
         return

@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Annotated, Any, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin
 
 from pydantic import (
     AfterValidator,
@@ -75,6 +75,12 @@ Location = Annotated[str, AfterValidator(_expand_variables), _validate_with(chec
 """A path, a URL or a model, with environment variables such as `$SCRATCH/runs`."""
 LocalPath = Annotated[Location, _validate_with(to_local_path)]
 """A Location that can't be a URL."""
+
+
+def read_resume(value: ValueT) -> ValueT | str | None:
+    """Accepts true for `resume=auto`, and false for null."""
+    word = str(value).lower()
+    return {"true": "auto", "false": None}.get(word, value)
 
 
 def is_code_object(value: object) -> bool:
@@ -155,6 +161,16 @@ class BaseConfig(BaseModel):
         validate_default=True,
         allow_inf_nan=False,
     )
+    ARGUMENTS: ClassVar[tuple[str, ...]] = ("model",)
+    """The settings that a command also takes by position."""
+    MAIN_SETTING: ClassVar[str | None] = None
+    """The setting that gets a plain value given to this section, as in `optimizer=lion`."""
+    SHORT_NAMES: ClassVar[Mapping[str, str]] = {}
+    """Name -> dotted key, for common names that aren't the last part of exactly one key."""
+    HINTS: ClassVar[Mapping[str, str]] = {}
+    """Another command's setting -> what to do in this one."""
+    PASSES_ON: ClassVar["tuple[str, type[BaseConfig]] | None"] = None
+    """A mapping that receives overrides for another configuration, and that configuration's class."""
 
     @model_validator(mode="before")
     @classmethod

@@ -61,6 +61,14 @@ class SourceConfig(BaseConfig):
     revision: str | None = Field(default=None, min_length=1)
     """Branch, tag or commit of a Hub dataset."""
 
+    @property
+    def stem(self) -> str:
+        """A name derived from the path: `eval/dolly.jsonl.gz` becomes dolly, and `squad/*.json` becomes squad. May be
+        empty."""
+        parts = (re.sub(r"\.\w+(\.(gz|bz2|xz|zst))?$", "", part) for part in self.path.partition("?")[0].split("/"))
+        names = [re.sub(r"[^\w.-]+", "_", part).strip("_.") for part in parts]
+        return next(filter(None, reversed(names)), "")
+
     def refuse(self, *names: str, reason: str) -> None:
         """Raises ValueError if any of these settings is set. reason: completes "`name` has no effect …"."""
         for name in self.model_dump(include=set(names), exclude_defaults=True):
@@ -76,11 +84,8 @@ class EvalSourceConfig(SourceConfig):
 
     @property
     def metric_name(self) -> str:
-        """`name`, or a name derived from the path: `eval/dolly.jsonl.gz` becomes dolly, `squad/*.json` becomes
-        squad."""
-        parts = (re.sub(r"\.\w+(\.(gz|bz2|xz|zst))?$", "", part) for part in self.path.partition("?")[0].split("/"))
-        names = [re.sub(r"[^\w.-]+", "_", part).strip("_.") for part in parts]
-        return self.name or next(filter(None, reversed(names)), "eval")
+        """`name`, or a name derived from the path."""
+        return self.name or self.stem or "eval"
 
 
 def find_object_type(value: object) -> str | None:
@@ -122,8 +127,8 @@ def _refuse_objects(value: ValueT) -> ValueT:
             kind = find_object_type(candidate) or "list of rows"
             hint = "" if find_object_type(candidate) else ". If it is a list of datasets, each needs the key `path`"
             raise ValueError(
-                f"a configuration cannot hold a {kind}. Pass it to the Python function as an override, as in "
-                f'raylm.train(config, {{"data.train": rows}}){hint}'
+                f"a configuration cannot hold a {kind}. Pass it to the Python function instead, as in "
+                f"raylm.train(config, data=rows){hint}"
             )
     return value
 
@@ -150,6 +155,8 @@ EvalSources = Annotated[
 
 class DataConfig(BaseConfig):
     """Datasets, and how their rows become sequences of tokens."""
+
+    MAIN_SETTING = "train"
 
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""

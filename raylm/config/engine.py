@@ -4,10 +4,11 @@ import math
 import os
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Annotated, Any, Literal
 
-from pydantic import JsonValue
+from pydantic import BeforeValidator, JsonValue
 
+from raylm.config.base import ValueT
 from raylm.errors import ConfigError
 from raylm.utils.urls import to_local_path
 
@@ -20,8 +21,23 @@ ENGINE_CAPACITY_KEYS = (
     "pipeline_parallel_size",
 )
 """vLLM arguments that affect only speed and memory."""
+ENGINE_NAMES = {
+    "max_seq_len": "max_model_len",
+    "precision": "dtype",
+    **{name: f"engine.{name}" for name in ("trust_remote_code", "enforce_eager", *ENGINE_CAPACITY_KEYS)},
+}
+"""Short names in commands that run vLLM. Its options keep their names, and those from training work too."""
+_DTYPES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
 _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|api.?key|authorization)", re.I)
 """Matches names of arguments whose values are probably secrets."""
+
+
+def _read_precision(value: ValueT) -> ValueT | str:
+    return _DTYPES.get(str(value), value)
+
+
+EngineDtype = Annotated[Literal["auto", "bfloat16", "float16", "float32"], BeforeValidator(_read_precision)]
+"""vLLM's `dtype`, which also accepts the values of `training.precision`."""
 
 
 def check_no_secrets(arguments: Mapping[str, Any], where: str) -> None:

@@ -97,6 +97,12 @@ class EvaluateConfig(ActorPlacementConfig):
         config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), max_rows=200)
     """
 
+    HINTS = {
+        "limit": "Did you mean max_rows?",
+        "max_model_len": "Did you mean max_seq_len?",
+        "dtype": "Did you mean precision?",
+    }
+
     model: Location = Field(min_length=1)
     """Run directory, Hub ID, folder, GGUF file, or an OpenAI-compatible server's URL with the model name after #, such
     as `https://api.openai.com/v1#gpt-4.1-mini`."""
@@ -137,7 +143,7 @@ class EvaluateConfig(ActorPlacementConfig):
     """Results folder, with one subfolder per model and one JSON Lines file per task."""
     overwrite: bool = False
     """Replace results from a different version of the model, data or task. Results that are still valid are kept."""
-    resume: bool = False
+    resume: bool | Literal["auto"] = False
     """Resume an interrupted evaluation of a server. Set it only if the URL still serves the same model. Other models
     always resume."""
     template: str = "auto"
@@ -196,6 +202,8 @@ class JudgeConfig(BaseConfig):
     Example:
         config = raylm.JudgeConfig(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini")
     """
+
+    ARGUMENTS = ("old", "new")
 
     old: Location = Field(min_length=1)
     """The old model's completions, written by `raylm generate`."""

@@ -6,9 +6,11 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import Location
 from raylm.config.data import Sources, wrap_in_list
+from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
+BATCH_HINTS = {"limit": "Did you mean max_rows?", "resume": "Remove it: running the same command again resumes."}
 
 
 class GenerateConfig(ActorPlacementConfig):
@@ -18,17 +20,21 @@ class GenerateConfig(ActorPlacementConfig):
         config = raylm.GenerateConfig(model="runs/mine", prompts=("Who are you?",), output="completions.jsonl")
     """
 
+    SHORT_NAMES = ENGINE_NAMES
+    HINTS = {**BATCH_HINTS, "speculation": "Set engine.speculative_config."}
+
     model: Location = Field(min_length=1)
     """Model: run directory, Hub ID, folder or GGUF file."""
     adapter: Annotated[Location, Field(min_length=1)] | None = None
     """PEFT folder of a LoRA adapter to apply."""
-    prompts: tuple[str, ...] = ()
+    prompts: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Prompts to complete, each sent as a single user message."""
     data: Sources = ()
     """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
     `format`, `columns`, `split`, …"""
     output: Location = "generations.jsonl"
-    """Output file (.jsonl or .jsonl.gz), with one object per row in input order."""
+    """Output file (.jsonl or .jsonl.gz), with one object per row in input order. With only `prompts`, the default
+    is to print the completions instead."""
     system: str | None = None
     """System prompt for conversations that have none. Default: the `data.system` exported with the model or adapter."""
     template: str = "auto"
@@ -79,7 +85,7 @@ class GenerateConfig(ActorPlacementConfig):
 
     max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
-    dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
+    dtype: EngineDtype = "auto"
     """Data type of the engine. `auto`: the model's own, or float32 on a CPU without bfloat16 arithmetic."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
     """KV cache size in GiB, on machines without a GPU."""

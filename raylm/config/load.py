@@ -1,20 +1,25 @@
-"""Loads YAML files, dotted overrides and SDK mappings into configuration sections."""
+"""Loads YAML files, command-line settings and Python keywords into configuration sections."""
 
-import difflib
 import os
 import re
-import typing
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 import yaml
 from pydantic import BaseModel, ValidationError
-from pydantic.fields import FieldInfo
 
 from raylm.config.base import STORED, BaseConfig, PlainScalar, accepts, collect_types, convert_path, map_values
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
-from raylm.config.migration import SERVER_ONLY, find_counterpart, refuse_other_tool
+from raylm.config.migration import refuse_other_tool
+from raylm.config.names import (
+    find_field,
+    find_section,
+    find_section_class,
+    flatten_sections,
+    qualify_name,
+    suggest_setting,
+)
 from raylm.errors import ConfigError
 from raylm.utils.ray_jobs import make_job_paths_relative
 from raylm.utils.urls import hide_secrets, to_local_path
@@ -25,31 +30,48 @@ Overrides = Sequence[str] | Mapping[str, Any]
 
 def load_config(
     config_class: type[ConfigT],
-    source: str | Path | Mapping[str, Any] | ConfigT,
-    overrides: Overrides = (),
-    *,
+    source: str | os.PathLike[str] | Mapping[str, Any] | ConfigT | None,
+    *overrides: Overrides,
     is_stored: bool = False,
 ) -> ConfigT:
-    """Reads a YAML file or a mapping, applies overrides, and validates the result.
+    """Reads a command's first argument, applies overrides in order, and validates the result.
 
-    overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
-    changes only the keys that are named; all other values, including mappings, are replaced.
-    is_stored: the source is a run's file, whose paths are already expanded. Environment variables are then refused,
-    because someone else's run could use them to send a secret to a URL.
-    A training run's DeepSpeed file is read too (config/deepspeed.py).
-    Raises ConfigError with the file, the key and, for an unknown key, the nearest known one.
+    Keys may be short names (names.py). A training run's DeepSpeed file is read too (deepspeed.py).
+
+    Args:
+        config_class: The command's configuration.
+        source: A YAML file, a mapping or a configuration. Any other path is the class's first argument, usually the
+            model.
+        overrides: `["a.b=value", …]` as on a command line (values are YAML) or `{"a.b": value}`. Overriding a section
+            changes only the keys that are named; all other values, including mappings, are replaced.
+        is_stored: The source is a run's file, whose paths are already expanded. Environment variables are then refused,
+            because someone else's run could use them to send a secret to a URL.
+
+    Raises:
+        ConfigError: With the file, the key and, for an unknown key, the nearest known one.
     """
-    tree: dict[str, Any] = {}
-    if isinstance(source, str | os.PathLike):
+    where = "settings"
+    settings: Mapping[str, Any] = {}
+    if is_yaml_file(source):
         where = os.fspath(source)
-        _merge(tree, read_yaml(to_local_path(source)), config_class)
-    else:
-        where = config_class.__name__
-        _merge(tree, source, config_class)
+        settings = read_yaml(to_local_path(where))
+    elif isinstance(source, str | os.PathLike):
+        overrides = ({config_class.ARGUMENTS[0]: source}, *overrides)
+    elif isinstance(source, BaseModel):
+        settings = source.model_dump(exclude_unset=True)
+    elif isinstance(source, Mapping):
+        settings = source
+    elif source is not None:
+        problem = f"is a {type(source).__name__}, not a model, a YAML file or a mapping."
+        raise ConfigError("the first argument", problem, "Pass a dataset as data=….")
     if "training" in config_class.model_fields:
-        refuse_other_tool(tree, where)
+        refuse_other_tool(settings, where)
+    tree: dict[str, Any] = {}
+    for name, value in settings.items():
+        key = name if config_class.PASSES_ON else qualify_name(config_class, str(name), value)
+        _merge(tree, {key: value}, config_class)
     has_deepspeed = "deepspeed" in config_class.model_fields
-    all_changes = _list_changes(config_class, overrides)
+    all_changes = [changes for layer in overrides for changes in _list_changes(config_class, layer)]
     if has_deepspeed:
         forget_replaced_json(tree, {key: value for changes in all_changes for key, value in changes.items()})
     for changes in all_changes:
@@ -60,6 +82,11 @@ def load_config(
         return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
         raise ConfigError(where, _describe(error.errors(), config_class, tree)) from None
+
+
+def is_yaml_file(source: object) -> TypeGuard[str | os.PathLike[str]]:
+    """Returns whether a command's first argument names a configuration file."""
+    return isinstance(source, str | os.PathLike) and os.fspath(source).lower().endswith((".yaml", ".yml"))
 
 
 def dump_yaml(config: BaseConfig) -> str:
@@ -131,29 +158,40 @@ def read_yaml(path: Path) -> dict[str, Any]:
 
 def _list_changes(config_class: type[BaseConfig], overrides: Overrides) -> list[Mapping[str, Any]]:
     """Returns overrides as mappings of dotted keys, in the order in which they apply."""
+    if isinstance(overrides, str):
+        raise ConfigError(f"override {overrides!r}", "is not a list or a mapping.", "Pass it as a keyword.")
     if isinstance(overrides, Mapping):
-        return [overrides]
-    return [_parse_override(item, config_class) for item in overrides]
+        pairs = list(overrides.items())
+    else:
+        pairs = [_parse_override(item, config_class) for item in overrides]
+    changes = [{qualify_name(config_class, str(name), value): value} for name, value in pairs]
+    if config_class.PASSES_ON:  # they end up in a mapping, which wouldn't merge sections
+        return [flatten_sections(config_class, change) for change in changes]
+    return list(changes)
 
 
-def _parse_override(item: str, config_class: type[BaseModel]) -> dict[str, Any]:
-    key, equals, text = item.partition("=")
-    if not equals or not key:
-        raise ConfigError(f"override {item!r}", "is not of the form section.key=value.")
-    if text.lstrip().startswith("#"):  # YAML would read a comment
-        return {key: text}
+def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:
+    name, equals, text = item.partition("=")
+    if not equals or not name:
+        raise ConfigError(f"override {item!r}", "is not of the form key=value.")
     try:
         value = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
     except yaml.YAMLError:
-        return {key: text}
-    field = find_field(config_class, key)
+        return name, text
+    is_bare_text = type(value) is str and not text.lstrip().startswith(("'", '"'))
+    if is_bare_text or text.lstrip().startswith("#"):  # YAML would drop comments and line breaks
+        return name, text
+    field = find_field(config_class, qualify_name(config_class, name, value))
     if isinstance(value, dict | list) and field and not accepts(collect_types(field.annotation), value):
-        return {key: text}  # such as `User: {input_text}` for a template
-    return {key: value}
+        return name, text  # such as `User: {input_text}` for a template
+    return name, value
 
 
 def _merge(
-    tree: dict[str, Any], changes: Mapping[str, Any] | BaseModel, config_class: type[BaseModel] | None, prefix: str = ""
+    tree: dict[str, Any],
+    changes: Mapping[str, Any] | BaseModel,
+    config_class: type[BaseConfig] | None,
+    prefix: str = "",
 ) -> None:
     """Sets the keys of `changes`, which may be dotted, in the tree of a section.
 
@@ -201,9 +239,11 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
         path, section_class = _locate_error(fault["loc"], config_class, tree)
         key = ".".join(str(part) for part in path)
         if fault["type"] == "extra_forbidden":
-            unknown.setdefault(_suggest_key(path, config_class, section_class), []).append(key)
+            names = [part for part in path if isinstance(part, str)]
+            known = list(section_class.model_fields) if section_class else []
+            unknown.setdefault(suggest_setting(config_class, names, known), []).append(key)
         elif fault["type"] == "missing":
-            faults[f"{key} is missing. Set it in the file or as {key}=…"] = []
+            faults[f"{key} is missing. Add {key}=…"] = []
         elif fault["type"] == "value_error":
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
             faults[f"{key}: {message}." if key else f"{message}."] = []
@@ -221,27 +261,15 @@ def _describe(errors: Sequence[Mapping[str, Any]], config_class: type[BaseConfig
     return "\n  ".join([f"has {len(lines)} errors:", *lines])
 
 
-def _suggest_key(
-    path: Sequence[str | int], config_class: type[BaseConfig], section_class: type[BaseModel] | None
-) -> str:
-    """Returns the remedy for an unknown key: the nearest key, or all keys of its section."""
-    known = list(section_class.model_fields) if section_class else []
-    if path[-1] in SERVER_ONLY and "engine" in known:
-        return SERVER_ONLY[str(path[-1])]
-    if nearest := find_nearest_key([part for part in path if isinstance(part, str)], config_class, known):
-        return f"Did you mean {nearest}?"
-    return f"Known keys: {', '.join(known)}."
-
-
 def _locate_error(
-    loc: Sequence[str | int], config_class: type[BaseModel], tree: Mapping[str, Any]
-) -> tuple[list[str | int], type[BaseModel] | None]:
+    loc: Sequence[str | int], config_class: type[BaseConfig], tree: Mapping[str, Any]
+) -> tuple[list[str | int], type[BaseConfig] | None]:
     """Returns the path of an error as users know it, and the section there, if it is one.
 
     pydantic's path also has an index for a single value in place of a list, and the name of a type in a union.
     """
     path: list[str | int] = []
-    section_class: type[BaseModel] | None = config_class
+    section_class: type[BaseConfig] | None = config_class
     value: object = tree
     for part in loc:
         if isinstance(part, int):
@@ -269,7 +297,7 @@ def _get_nested(tree: Mapping[str, Any], key: str) -> Any:
     return None
 
 
-def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseModel] | None) -> str:
+def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseConfig] | None) -> str:
     """Describes what a value should be. section_class: the section that was expected, if any."""
     section_keys = ", ".join(section_class.model_fields) if section_class else ""
     texts = {
@@ -282,72 +310,3 @@ def _describe_expectation(fault: Mapping[str, Any], section_class: type[BaseMode
     }
     text = texts.get(fault["type"], fault["msg"])
     return f"{text[0].lower()}{text[1:]}"
-
-
-def find_nearest_key(
-    path: Sequence[str], config_class: type[BaseModel], known: Sequence[str] | None = None
-) -> str | None:
-    """Returns the closest dotted key to an unknown one, from its own section or any other. None if nothing is close.
-
-    path: the parts of the unknown key.
-    known: keys of the same section, if it is in a list or mapping.
-    """
-    prefix = ".".join(path[:-1])
-    name = path[-1]
-    keys_by_name = _map_names_to_keys(config_class)
-    counterpart = find_counterpart(name)
-    if counterpart and not (prefix and name in keys_by_name):
-        if find_field(config_class, counterpart):
-            return counterpart
-        if name not in keys_by_name:
-            name = counterpart.rpartition(".")[2]
-    section_class = find_section(config_class, prefix) if prefix else config_class
-    matches = difflib.get_close_matches(
-        name, known or (section_class.model_fields if section_class else ()), n=1, cutoff=0.6
-    )
-    if matches:
-        return f"{prefix}.{matches[0]}" if prefix else matches[0]
-    matches = difflib.get_close_matches(name, list(keys_by_name), n=1, cutoff=0.8)
-    return keys_by_name[matches[0]] if matches else None
-
-
-def _map_names_to_keys(config_class: type[BaseModel]) -> dict[str, str]:
-    """Returns the dotted key of each setting by its last part. If there are several, the shortest one."""
-    keys = sorted(reversed(_list_keys(config_class)), key=lambda key: -key.count("."))
-    return {key.rpartition(".")[2]: key for key in keys}
-
-
-def _list_keys(config_class: type[BaseModel], prefix: str = "") -> list[str]:
-    keys = []
-    for name, field in config_class.model_fields.items():
-        section_class = find_section_class(field.annotation)
-        if section_class:
-            keys += _list_keys(section_class, f"{prefix}{name}.")
-        else:
-            keys.append(f"{prefix}{name}")
-    return keys
-
-
-def find_section_class(annotation: Any) -> type[BaseModel] | None:
-    """Returns the section class that a field contains: directly, optionally, or as items of a list."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return annotation
-    for argument in typing.get_args(annotation):
-        if section_class := find_section_class(argument):
-            return section_class
-    return None
-
-
-def find_section(config_class: type[BaseModel], dotted: str) -> type[BaseModel] | None:
-    """Returns the section class at a dotted key; None for values (including mappings) and unknown keys."""
-    field = find_field(config_class, dotted)
-    if field is None or collect_types(field.annotation) & {dict, list, tuple}:
-        return None
-    return find_section_class(field.annotation)
-
-
-def find_field(config_class: type[BaseModel], dotted: str) -> FieldInfo | None:
-    """Returns the field of a dotted key; None for unknown keys and inside mappings without fixed keys."""
-    parent, dot, name = dotted.rpartition(".")
-    section_class = find_section(config_class, parent) if dot else config_class
-    return section_class.model_fields.get(name) if section_class else None

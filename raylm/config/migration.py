@@ -14,13 +14,10 @@ import yaml
 
 from raylm.errors import ConfigError
 
-SERVER_ONLY = {"speculation": "Set engine.speculative_config."}
-"""Setting of `raylm serve` -> what to set instead in other commands that have an `engine`."""
-
 TOOLS = ("Axolotl", "LLaMA-Factory", "TRL", "ms-swift")
 SETTING = re.compile(r"`([a-z]+(?:\.[a-z_]+)+)(?:=([^`]+))?`")
 """Matches a `raylm train` setting in a row's advice: its dotted key and optional value."""
-_ABBREVIATIONS = {"epochs": "training.num_epochs", "r": "lora.rank"}
+_ABBREVIATIONS = {"epochs": "`training.num_epochs`", "r": "`lora.rank`"}
 """Frequent names that are not keys of any of the tools."""
 
 
@@ -46,13 +43,14 @@ def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:
     raise ConfigError(where, "\n".join(lines))
 
 
-def find_counterpart(name: str) -> str | None:
-    """Returns the dotted key of `raylm train` that corresponds to a key of any of the tools, or None."""
-    for tool in TOOLS:
-        setting = SETTING.search(read_advice_by_key(tool).get(name, ""))
-        if setting:
-            return setting[1]
-    return _ABBREVIATIONS.get(name)
+def find_advice(name: str) -> str:
+    """Returns what to write in `raylm train` for another tool's key or LMFlow's flag, in Markdown. Empty if no setting
+    corresponds to it."""
+    for tool in ("LMFlow", *TOOLS):
+        advice = read_advice_by_key(tool).get(name, "")
+        if SETTING.search(advice):
+            return advice
+    return _ABBREVIATIONS.get(name, "")
 
 
 def get_page_path(tool: str) -> str:
@@ -79,7 +77,7 @@ def _read_tables() -> dict[str, dict[str, str]]:
 
 def _detect_tool(tree: Mapping[str, object]) -> str | None:
     """Returns the tool whose configuration has these keys. None if it is none of them, or has raylm's sections."""
-    if "data" in tree or isinstance(tree.get("model"), Mapping):
+    if "data" in tree or "data.train" in tree or isinstance(tree.get("model"), Mapping):
         return None
     if "base_model" in tree:
         return "Axolotl"

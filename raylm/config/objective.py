@@ -203,6 +203,8 @@ OBJECTIVES = {
 class ObjectiveConfig(BaseConfig):
     """What training optimizes (docs/alignment.md). Defaults depend on the objective and are shown in parentheses."""
 
+    MAIN_SETTING = "name"
+
     name: ObjectiveName = "sft"
     """Training objective. `sft`: supervised fine-tuning with the next-token loss. `dpo`, `ipo`, `simpo` and `orpo`:
     preference training on chosen and rejected pairs. `kto`: preference training on completions labeled good or bad.

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from raylm.config.base import BaseConfig
 from raylm.config.evaluation import EvaluateConfig, JudgeConfig
 from raylm.config.generate import GenerateConfig
-from raylm.config.load import find_section_class
+from raylm.config.names import find_section_class
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS, WORKER_PLACEMENT_KEYS, NodeSelectionConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.serving import ServeConfig

@@ -6,6 +6,7 @@ from pydantic import Field
 
 from raylm.config.base import Location
 from raylm.config.data import Sources
+from raylm.config.generate import BATCH_HINTS
 from raylm.config.placement import ActorPlacementConfig
 
 
@@ -16,6 +17,8 @@ class ScoreConfig(ActorPlacementConfig):
         data = (raylm.SourceConfig(path="completions.jsonl"),)
         config = raylm.ScoreConfig(model="runs/reward", data=data, output="scores.jsonl")
     """
+
+    HINTS = BATCH_HINTS
 
     model: Location = Field(min_length=1)
     """Reward model: run directory, exported folder, or Hub ID."""

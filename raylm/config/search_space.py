@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, ValueT, name_objects
-from raylm.config.load import find_section
+from raylm.config.names import flatten_sections, qualify_name
 from raylm.config.train import TrainConfig
 
 if TYPE_CHECKING:
@@ -86,16 +86,11 @@ IntegerRange = Annotated[tuple[int, int], BeforeValidator(_check_range)]
 Values = Annotated[tuple[Any, ...] | None, BeforeValidator(_check_list), AfterValidator(name_objects)]
 
 
-def flatten_overrides(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Returns sections of a training configuration as dotted keys. Mappings such as `optimizer.learning_rates` are
-    values."""
+def flatten_overrides(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns training settings by their full dotted keys."""
     flat: dict[str, Any] = {}
     for name, value in settings.items():
-        key = f"{prefix}{name}"
-        if isinstance(value, dict) and value and find_section(TrainConfig, key) is not None:
-            flat |= flatten_overrides(value, f"{key}.")
-        else:
-            flat[key] = value
+        flat |= flatten_sections(TrainConfig, {qualify_name(TrainConfig, str(name), value): value})
     return flat
 
 
@@ -277,13 +272,22 @@ def _list_alternatives(value: Any) -> list[Any]:
     return dimensions
 
 
+def _find_first_choice(dimension: object) -> object:
+    """Returns a value of a dimension that lists them, which shows whether `optimizer` means a section or its name."""
+    choices = getattr(dimension, "categories", None)
+    if isinstance(dimension, dict):
+        choices = dimension.get("choice", dimension.get("grid_search"))
+    return choices[0] if isinstance(choices, list | tuple) and choices else None
+
+
 def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:
     """Returns the space by dotted key. As in Ray Tune, a distribution can also be an item of a mapping, such as
     `optimizer.kwargs`, and a `tune.grid_search`, which becomes a `choice`, can list whole sections."""
     if not isinstance(space, dict):
         return space
     flat: dict[str, Any] = {}
-    for key, value in flatten_overrides(space).items():
+    named = {qualify_name(TrainConfig, str(name), _find_first_choice(value)): value for name, value in space.items()}
+    for key, value in flatten_sections(TrainConfig, named).items():
         if key.endswith(".grid_search"):
             flat[key.removesuffix(".grid_search")] = {"choice": value}
         elif isinstance(value, dict) and value.keys() == {"grid_search"}:

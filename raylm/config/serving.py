@@ -2,16 +2,14 @@
 
 import os
 import re
-from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, ValueT
 from raylm.config.data import wrap_in_list
-from raylm.config.load import Overrides, load_config
+from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.speculative import SpeculationConfig
 from raylm.utils.placement import Placement, PlacementStrategy
@@ -83,6 +81,8 @@ class LimitsConfig(BaseConfig):
 class ModelArgs(ActorPlacementConfig):
     """One model of the application: its name, engine and replicas."""
 
+    SHORT_NAMES = ENGINE_NAMES
+
     model: Location = ""
     """Hub ID, folder, GGUF file or run directory."""
     name: Annotated[str, Field(min_length=1)] | None = None
@@ -91,7 +91,7 @@ class ModelArgs(ActorPlacementConfig):
     """Other names that clients can use. Responses always use `name`."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
     """Context length in tokens (prompt plus completion). Default: the model's own, or as much as fits in memory."""
-    dtype: Literal["auto", "bfloat16", "float16", "float32"] = "auto"
+    dtype: EngineDtype = "auto"
     """The engine's data type. `auto` uses the model's own on a GPU. On a CPU, it uses bfloat16 if that's natively
     supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and float32 otherwise."""
     verify: bool = True
@@ -221,7 +221,7 @@ class ServeArgs(ModelArgs):
     @model_validator(mode="after")
     def check_application(self) -> Self:
         if not self.model and not self.models:
-            raise ValueError("model is missing. Set it in the file or as model=…")
+            raise ValueError("model is missing. Add model=…")
         if self.model and self.models:
             raise ValueError("model can't be combined with models. Add the model to models")
         if self.models and (self.name or self.aliases):
@@ -297,12 +297,3 @@ class ServeConfig(ServeArgs):
         if self.route_prefix != "/" and any(engine.get("root_path") for engine in engines):
             raise ValueError("route_prefix can't be combined with engine.root_path. Remove one of them")
         return self
-
-
-def load_serve_config(source: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> ServeConfig:
-    """Returns the configuration of a server.
-
-    source: a model, or a source that `load_config` accepts. Raises ConfigError.
-    """
-    is_model = isinstance(source, str | os.PathLike) and not os.fspath(source).endswith((".yaml", ".yml"))
-    return load_config(ServeConfig, {"model": source} if is_model else source, overrides)

@@ -23,8 +23,10 @@ Attention = Literal[
 class RunConfig(BaseConfig):
     """Output folder and random seed of a run."""
 
-    output: Location = Field(default="runs/train", min_length=1)
-    """The run's output folder, such as `$SCRATCH/runs/a`. On a cluster, every node needs access to it."""
+    output: Location = Field(default="auto", min_length=1)
+    """The run's folder, such as `$SCRATCH/runs/a`. On a cluster, every node needs access to it. `auto`: a new folder in
+    runs/ or `run.storage_path`, named after the model and data. With `resume=auto`, that name never gets a number, so
+    the same command continues the same run."""
     storage_path: Location | None = None
     """Absolute path that a relative `output` is resolved against. Default: the current folder. With a URI such as
     `s3://bucket/runs`, the whole run is stored there, so nodes don't need a shared file system."""
@@ -36,6 +38,8 @@ class RunConfig(BaseConfig):
 
 class RopeConfig(BaseConfig):
     """Extends the context of a model to `factor` times the length it was trained with (docs/long-context.md)."""
+
+    MAIN_SETTING = "type"
 
     type: Literal["linear", "ntk", "dynamic", "yarn", "llama3"]
     """`linear` (arXiv:2306.15595), `ntk`, `dynamic` and `yarn` (arXiv:2309.00071), `llama3` (Llama 3.1)."""
@@ -57,8 +61,10 @@ class RopeConfig(BaseConfig):
 class ModelConfig(BaseConfig):
     """The base model."""
 
+    MAIN_SETTING = "path"
+
     path: Location = Field(min_length=1)
-    """Hub ID, folder, URI (`s3://bucket/model`) or GGUF file."""
+    """Hub ID, folder, URI (`s3://bucket/model`), GGUF file, or an earlier run to train further."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False

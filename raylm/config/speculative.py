@@ -42,6 +42,8 @@ class SpeculationConfig(BaseConfig):
     The output distribution is unchanged.
     """
 
+    MAIN_SETTING = "method"
+
     method: str
     """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
     model: Annotated[Location, Field(min_length=1)] | None = None

@@ -20,7 +20,6 @@ from pydantic import (
 )
 
 from raylm.config.base import BaseConfig, LocalPath, ValueT, name_objects
-from raylm.config.load import Overrides
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.placement import WorkerPlacementConfig
 from raylm.config.search_space import (
@@ -189,7 +188,9 @@ class SweepConfig(BaseConfig):
         config = raylm.SweepConfig(base="run.yaml", space={"lora.rank": (ranks,)}, budget=raylm.BudgetConfig(trials=2))
     """
 
-    base: LocalPath | Annotated[dict[str, Any], AfterValidator(name_objects)]
+    PASSES_ON = ("set", TrainConfig)
+
+    base: LocalPath | Annotated[dict[str, Any], AfterValidator(name_objects)] = {}
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
@@ -295,15 +296,3 @@ class SweepConfig(BaseConfig):
             if key != LEARNING_RATE_KEY and any(dimension.suggested for dimension in alternatives):
                 raise ValueError(f"space.{key}: suggested is only for {LEARNING_RATE_KEY}. Use a choice or a range")
         return self
-
-
-def qualify_overrides(overrides: Overrides) -> Overrides:
-    """Returns a sweep's overrides with training settings prefixed by `set.`, so that they apply to all trials."""
-    sections = TrainConfig.model_fields.keys() - SweepConfig.model_fields.keys()
-
-    def qualify(override: str) -> str:
-        return f"set.{override}" if override.partition(".")[0] in sections else override
-
-    if isinstance(overrides, Mapping):
-        return {qualify(key): value for key, value in flatten_overrides(overrides).items()}
-    return [qualify(override) for override in overrides]

@@ -38,6 +38,15 @@ class TrainConfig(BaseConfig):
         config = raylm.TrainConfig(model=model, data=data, training=raylm.TrainerConfig(method="lora"))
     """
 
+    SHORT_NAMES = {
+        "max_rows": "data.max_rows",
+        "cluster_address": "cluster.address",
+    }
+    HINTS = {
+        "dry_run": "To check a run without starting it, use raylm plan with the same settings.",
+        "batch_size": "Did you mean global_batch_size?",
+    }
+
     model: ModelConfig
     data: DataConfig
     run: RunConfig = RunConfig()

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, CodeLocation, LocalPath, Location
+from raylm.config.base import BaseConfig, CodeLocation, LocalPath, Location, read_resume
 from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
@@ -105,7 +105,7 @@ class TrainerConfig(BaseConfig):
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against eager attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
-    resume: Location | None = None
+    resume: Annotated[Location | None, BeforeValidator(read_resume)] = None
     """Checkpoint to resume from: a path, or `auto` for the latest complete checkpoint in `output`."""
     eval_interval_steps: Annotated[int, Field(ge=1)] | None = None
     """Steps between evaluations. Needs `data.eval` or `data.eval_ratio`."""
@@ -181,6 +181,8 @@ class TrainerConfig(BaseConfig):
 class OptimizerConfig(BaseConfig):
     """The optimizer and its learning rate (docs/optimizers.md)."""
 
+    MAIN_SETTING = "name"
+
     name: str = "adamw"
     """Optimizer to use. Run `raylm optim list` to see them all."""
     learning_rate: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
@@ -220,6 +222,8 @@ class LossConfig(BaseConfig):
 
 class ScheduleConfig(BaseConfig):
     """Learning rate schedule."""
+
+    MAIN_SETTING = "name"
 
     name: Literal["constant", "linear", "cosine", "polynomial", "wsd", "inverse_sqrt"] = "cosine"
     """Learning rate schedule after warmup. `wsd` stays constant, then decays linearly at the end. `inverse_sqrt` decays
@@ -315,6 +319,8 @@ class FsdpConfig(BaseConfig):
 
 class DeepspeedConfig(BaseConfig):
     """ZeRO (arXiv:1910.02054), implemented by DeepSpeed. Used if `training.strategy` is `deepspeed`."""
+
+    MAIN_SETTING = "config"
 
     stage: int = Field(default=3, ge=0, le=3)
     """ZeRO stage. 0 shards nothing (same as `ddp`), 1 shards optimizer state, 2 adds gradients, and 3 adds weights."""

@@ -1,16 +1,12 @@
 """Configuration for `raylm ui`."""
 
-import os
 import re
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
 from raylm.config.data import wrap_in_list
-from raylm.config.load import Overrides, load_config
 from raylm.config.serving import AUTHORITY, AbsolutePath, HostNames
 
 
@@ -34,6 +30,8 @@ class UiConfig(BaseConfig):
     Example:
         config = raylm.UiConfig(folder="runs", servers=("http://127.0.0.1:8000",), read_only=True)
     """
+
+    ARGUMENTS = ("folder",)
 
     folder: AbsolutePath = Field(default="runs", validate_default=True)
     """The runs folder, where uploads and new runs are written. On a cluster, all nodes must share it."""
@@ -77,12 +75,3 @@ class UiConfig(BaseConfig):
         if (self.tls_cert_file is None) != (self.tls_key_file is None):
             raise ValueError("tls_cert_file needs tls_key_file, and vice versa. Set both")
         return self
-
-
-def load_ui_config(source: str | Path | Mapping[str, Any] | UiConfig, overrides: Overrides = ()) -> UiConfig:
-    """Returns the configuration of `raylm ui`.
-
-    source: a folder, or a source that `load_config` accepts. Raises ConfigError.
-    """
-    is_folder = isinstance(source, str | os.PathLike) and not os.fspath(source).endswith((".yaml", ".yml"))
-    return load_config(UiConfig, {"folder": source} if is_folder else source, overrides)

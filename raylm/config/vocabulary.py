@@ -2,10 +2,10 @@
 
 from typing import Annotated, Self
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location
-from raylm.config.data import Sources
+from raylm.config.data import Sources, wrap_in_list
 from raylm.config.shared import ModelConfig
 
 
@@ -17,7 +17,7 @@ class VocabularyConfig(BaseConfig):
     """
 
     model: Location = Field(min_length=1)
-    """Model to extend: Hub ID, folder or GGUF file."""
+    """Model to extend: Hub ID, folder, GGUF file or run."""
     output: LocalPath = Field(min_length=1)
     """Folder for the extended model. It must be new or empty."""
     revision: str | None = None
@@ -30,9 +30,9 @@ class VocabularyConfig(BaseConfig):
     """Number of tokens to learn from `corpus`."""
     min_frequency: int = Field(default=5, ge=1)
     """Learn a token only if it shortens `corpus` by at least this many tokens."""
-    tokens: tuple[str, ...] = ()
+    tokens: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Strings that become one token each, wherever they occur."""
-    special: tuple[str, ...] = ()
+    special: Annotated[tuple[str, ...], BeforeValidator(wrap_in_list)] = ()
     """Control tokens, such as `<|act|>`. Text in messages never becomes a control token, and decoding can skip them."""
 
     @model_validator(mode="after")

@@ -7,10 +7,11 @@ are matched to rows by file and row number, never by their order.
 import json
 import logging
 import math
+import tempfile
 import threading
 import warnings
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -43,7 +44,7 @@ from raylm.inference.batches import (
 )
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.generate_stage import PROMPTS, GenerateStage
-from raylm.inference.output import check_output, read_output_dataset
+from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.progress import ProgressLogger
 from raylm.inference.result_log import ResultLog
 from raylm.models.folder import find_exported_model, resolve_model_folder
@@ -76,28 +77,40 @@ _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 class GenerateResult(ReadableResult):
     """Result of `raylm generate`.
 
-    output: path to the completions (docs/generate.md).
+    output: path to the completions (docs/generate.md), or None if only `prompts` were given.
     prompts: number of rows, including earlier attempts.
     completion_tokens, prompt_tokens: totals over all rows.
     failed: error kind -> number of rows. The output gives each row's reason.
     resumed: number of rows finished by earlier attempts.
     tokens_per_second: this attempt's throughput since its first request, or None if it generated nothing.
+    completions: the replies to `prompts` in order, `n` per prompt. Empty with `data`.
 
     Example:
         result = raylm.generate("generate.yaml")
         result.to_dataset().write_parquet("/shared/completions")
     """
 
-    output: str
+    output: str | None
     prompts: int
     completion_tokens: int
     prompt_tokens: int = 0
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
     tokens_per_second: float | None = None
+    completions: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        replies = "\n\n".join(self.completions)
+        if self.output is None:
+            return replies
+        rate = f" ({self.tokens_per_second:.0f} tokens/s)" if self.tokens_per_second else ""
+        count = self.prompts - sum(self.failed.values())
+        return f"{replies}\n\n{count} completions, {self.completion_tokens} tokens{rate}: {self.output}".lstrip()
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
+        if self.output is None:
+            raise ConfigError("output", "wasn't set, so there's no file to read.", "Use `completions`.")
         return read_output_dataset(self.output)
 
 
@@ -155,7 +168,23 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
                     logger.info("%s: continuing after %d rows", format_path(config.output), resumed)
                 rate = _generate(config, folder, files, result_log)
             result_log.finish(file_numbers)
-    return GenerateResult(config.output, totals.rows, totals.tokens, totals.prompt_tokens, totals.failed, resumed, rate)
+    completions = [] if config.data else _read_completions(config.output)
+    return GenerateResult(
+        config.output, totals.rows, totals.tokens, totals.prompt_tokens, totals.failed, resumed, rate, completions
+    )
+
+
+def reply_to_prompts(config: GenerateConfig) -> GenerateResult:
+    """Like `run_generation`, but leaves no file, so by default a failed prompt raises DataError."""
+    with tempfile.TemporaryDirectory(prefix="raylm-replies-") as folder:
+        on_error = config.on_error if "on_error" in config.model_fields_set else "stop"
+        changes = {"output": f"{folder}/replies.jsonl", "on_error": on_error}
+        return replace(run_generation(config.model_copy(update=changes)), output=None)
+
+
+def _read_completions(output: str) -> list[str]:
+    rows = read_output_rows(to_location(locate_output(output)))
+    return [choice["completion"] or "" for row in rows for choice in row.get("completions", [row])]
 
 
 def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile]) -> None:

@@ -98,7 +98,7 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     if path.startswith((".", "/", "~")) or path.count("/") > 1 or local.suffix == ".gguf":
         raise ModelError(path, "there is no such file or folder.", "Use a Hub ID, a model folder or a GGUF file.")
     if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
-        raise ModelError(path, "there is no such file or folder.", "Use a run's exported model folder.")
+        raise ModelError(path, "there is no such file or folder.", "Run `raylm runs` to list your runs.")
     return ModelLocation("hub", path)
 
 

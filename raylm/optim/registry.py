@@ -1,5 +1,6 @@
 """The supported optimizers and their properties. Doesn't import torch."""
 
+import re
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -326,10 +327,23 @@ for _name in ("adamw_8bit", "lion_8bit"):
     OPTIMIZERS[f"paged_{_name}"] = replace(_spec, options={**_spec.options, "is_paged": True}, note=_note)
 
 
+_OTHER_NAMES = {
+    "adamwschedulefree": "schedulefree_adamw",
+    "sgdschedulefree": "schedulefree_sgd",
+    "lion32bit": "lion",
+    "adamwtorch": "adamw",
+    "adamwtorchfused": "adamw",
+    "adamwbnb8bit": "adamw_8bit",
+    "pagedadamw32bit": "adamw",
+}
+"""LMFlow's and Transformers' names, lowercased and without separators -> the name to suggest."""
+
+
 def get_optimizer_spec(name: str) -> OptimizerSpec:
     """Returns the properties of an optimizer. Raises ConfigError for an unknown name."""
     if name not in OPTIMIZERS:
-        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(name, OPTIMIZERS))
+        spelled = _OTHER_NAMES.get(re.sub(r"[-_]", "", name.lower()), name.lower())
+        raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", suggest_name(spelled, OPTIMIZERS))
     return OPTIMIZERS[name]
 
 

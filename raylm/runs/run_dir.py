@@ -9,6 +9,7 @@ replaces the earlier run once all checks pass. In between, files go to the `rayl
 
 import fnmatch
 import hashlib
+import re
 import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -22,14 +23,14 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.copies import COPIES_FOLDER, CopyFolder, find_digest
 from raylm.errors import RunDirError
 from raylm.models.download import MODEL_CONFIGS
-from raylm.models.folder import list_model_files
+from raylm.models.folder import derive_model_name, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
 from raylm.utils.files import get_user_cache, write_atomically
 from raylm.utils.filesystem import format_path, get_basename, get_scheme, join_url
-from raylm.utils.locks import lock_file
+from raylm.utils.locks import is_locked, lock_file
 from raylm.utils.ray_jobs import check_shared_folder, make_job_paths_relative
 from raylm.utils.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
 from raylm.utils.urls import hide_secrets
@@ -49,6 +50,7 @@ COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
 MARKER = ".raylm-run"
 """File that marks a folder as a run directory."""
+_MAX_NAME_LENGTH = 80
 _DELETING = ".raylm-deleting"
 """File that exists while a run is deleted. After a kill, the next start deletes the rest."""
 
@@ -244,13 +246,33 @@ def _delete(paths: Iterable[AnyPath]) -> None:
         delete_path(path)
 
 
+def name_output(config: TrainConfig) -> str:
+    """Returns `output`, or for `auto` a relative path named after the model and the first dataset."""
+    if config.run.output != "auto":
+        return config.run.output
+    source = config.data.train[0]
+    is_object = source.path.startswith("<")
+    words = f"{derive_model_name(config.model.path)} {'' if is_object else source.stem}"
+    name = "-".join(re.findall(r"[\w.]+", words.lower())).strip(".")[:_MAX_NAME_LENGTH] or "run"
+    return name if config.run.storage_path else f"runs/{name}"
+
+
+def is_unused(run: RunDir) -> bool:
+    """Returns whether a folder is missing, empty, or left over from a start that failed before its first step."""
+    if run.store.is_file() or is_locked(run.path / MARKER):
+        return False
+    names = {entry.name for entry in run.store.glob("*")}
+    return not names or (MARKER in names and names.isdisjoint(_RESULTS))
+
+
 def locate_run_dir(config: TrainConfig) -> Path:
     """Returns the absolute path of the run directory.
 
     Raises RunDirError for a relative `output` in a Ray job without `run.storage_path`, because the working directory
     of a job is temporary.
     """
-    path = Path(config.run.output).expanduser()
+    output = name_output(config)
+    path = Path(output).expanduser()
     if path.is_absolute():
         return path
     if config.run.storage_path and get_scheme(config.run.storage_path):
@@ -262,7 +284,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    check_shared_folder(config.run.output, "output", "Use an absolute path, or set run.storage_path.")
+    check_shared_folder(output, "output", "Use an absolute path, or set run.storage_path.")
     return Path.cwd() / path
 
 
@@ -316,7 +338,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
         raise RunDirError(
             str(path),
             "contains another run.",
-            "Choose another output, continue it with training.resume=auto, or replace it with run.overwrite=true.",
+            "Choose another output, continue it with resume=auto, or replace it with overwrite=true.",
         )
     _check_inputs(config, path)
     return run

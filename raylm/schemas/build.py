@@ -10,8 +10,9 @@ from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
+from raylm.config.base import BaseConfig
 from raylm.config.evaluation import TaskFile
-from raylm.config.load import find_section
+from raylm.config.names import find_section
 from raylm.config.reference import COMMAND_CONFIGS
 from raylm.config.serving import ServeArgs
 from raylm.config.train import TrainConfig
@@ -72,7 +73,7 @@ class _FileSchema(GenerateJsonSchema):
         return False
 
 
-def _build_config_schema(config_class: type[BaseModel]) -> JsonSchemaValue:
+def _build_config_schema(config_class: type[BaseConfig]) -> JsonSchemaValue:
     """Returns the schema of a file that `load_config` reads."""
     schema = config_class.model_json_schema(schema_generator=_FileSchema)
     schema["description"] = schema["description"].partition("\n\n")[0]  # without the example in Python
@@ -80,7 +81,7 @@ def _build_config_schema(config_class: type[BaseModel]) -> JsonSchemaValue:
     return schema
 
 
-def _add_dotted_keys(schema: JsonSchemaValue, section: type[BaseModel], definitions: JsonSchemaValue) -> None:
+def _add_dotted_keys(schema: JsonSchemaValue, section: type[BaseConfig], definitions: JsonSchemaValue) -> None:
     """Lets a section and its inner sections have dotted keys, and omit any key."""
     schema.pop("required", None)
     for name, field in section.model_fields.items():

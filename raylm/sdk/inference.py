@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
 from raylm.utils.display import shows_log
 from raylm.utils.ray_jobs import check_outlasts_job
 from raylm.utils.urls import to_local_path
@@ -22,14 +23,44 @@ if TYPE_CHECKING:
 
 
 @shows_log
-def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides: Overrides = ()) -> GenerateResult:
+def generate(
+    config: Source | GenerateConfig = None,
+    prompts: str | Sequence[str] = DEFAULT,
+    *,
+    model: Model = DEFAULT,
+    data: Data = DEFAULT,
+    output: str | Path = DEFAULT,
+    adapter: str | Path | None = DEFAULT,
+    system: str | None = DEFAULT,
+    max_tokens: int = DEFAULT,
+    temperature: float = DEFAULT,
+    top_p: float = DEFAULT,
+    n: int = DEFAULT,
+    max_rows: int | None = DEFAULT,
+    num_replicas: int = DEFAULT,
+    overwrite: bool = DEFAULT,
+    **settings: Any,
+) -> GenerateResult:
     """Batch inference: generates completions for prompts or a dataset with vLLM (docs/generate.md).
 
     If it's interrupted, call it again to resume.
 
     Args:
-        config: A YAML file, a mapping or a `GenerateConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that override `config`, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `GenerateConfig`.
+        prompts: One or more prompts, each sent as a user message.
+        model: Hub ID, folder, URI, GGUF file or run.
+        data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
+        output: JSON Lines file. Default: generations.jsonl with `data`, and no file for `prompts` alone.
+        adapter: Folder of a LoRA adapter to apply.
+        system: System prompt for conversations that have none. Default: the one from training.
+        max_tokens: Maximum tokens per completion. Default: 256.
+        temperature: Sampling temperature. Default: 0, which is greedy.
+        top_p: Sample from the most likely tokens that add up to this probability.
+        n: Completions per prompt.
+        max_rows: Use only this many rows.
+        num_replicas: Number of model copies, one per GPU. Default: 1.
+        overwrite: Replace results from other settings or input.
+        settings: Any other setting (docs/configuration.md#raylm-generate).
 
     Returns:
         The output path and row counts. A failed row doesn't raise. Its error is written to the output, and
@@ -43,32 +74,70 @@ def generate(config: str | Path | Mapping[str, Any] | GenerateConfig, overrides:
         RunDirError: The output was written with a different model, data or settings.
 
     Example:
-        result = raylm.generate({"model": "runs/mine", "data": frame, "output": "completions.jsonl"})
-        result.to_dataset().show(3)
+        print(raylm.generate("runs/mine", "Who are you?"))
+        raylm.generate("runs/mine", data=frame, output="completions.jsonl").to_dataset().show(3)
     """
     from raylm.config.generate import GenerateConfig
     from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_with_objects(GenerateConfig, config, overrides)
+    keywords = drop_defaults(
+        prompts=prompts,
+        model=model,
+        data=data,
+        output=output,
+        adapter=adapter,
+        system=system,
+        max_tokens=max_tokens,
+        temperature=temperature,
+        top_p=top_p,
+        n=n,
+        max_rows=max_rows,
+        num_replicas=num_replicas,
+        overwrite=overwrite,
+        **settings,
+    )
+    loaded = load_with_objects(GenerateConfig, config, keywords)
+    if not loaded.config.data and "output" not in loaded.config.model_fields_set:
+        from raylm.inference.generate import reply_to_prompts
+
+        return reply_to_prompts(loaded.config)
     check_outlasts_job(loaded.config.output, "output")
     from raylm.inference.generate import check_generation, run_generation
 
     loaded.check_without_rows(check_generation)
-    settings = loaded.config
-    with copy_for_results(loaded, settings.output, max_rows=settings.max_rows, overwrite=settings.overwrite) as copied:
+    job = loaded.config
+    with copy_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as copied:
         return run_generation(copied)
 
 
 @shows_log
-def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overrides = ()) -> ScoreResult:
+def score(
+    config: Source | ScoreConfig = None,
+    overrides: Overrides = (),
+    *,
+    model: Model = DEFAULT,
+    data: Data = DEFAULT,
+    output: str | Path = DEFAULT,
+    max_rows: int | None = DEFAULT,
+    num_replicas: int = DEFAULT,
+    overwrite: bool = DEFAULT,
+    **settings: Any,
+) -> ScoreResult:
     """Scores the completions in a dataset with a reward model (docs/alignment.md).
 
     If it's interrupted, call it again to resume.
 
     Args:
-        config: A YAML file, a mapping or a `ScoreConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that override `config`, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `ScoreConfig`.
+        overrides: More settings, as in `train`.
+        model: The reward model: a run, folder or Hub ID.
+        data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
+        output: JSON Lines file. Default: scores.jsonl.
+        max_rows: Use only this many rows.
+        num_replicas: Number of model copies, one per GPU. Default: 1.
+        overwrite: Replace results from other settings or input.
+        settings: Any other setting (docs/configuration.md#raylm-score).
 
     Returns:
         The output path and row counts.
@@ -78,32 +147,69 @@ def score(config: str | Path | Mapping[str, Any] | ScoreConfig, overrides: Overr
         RaylmError: Same as `generate`.
 
     Example:
-        result = raylm.score({"model": "runs/reward", "data": "completions.jsonl", "output": "scores.jsonl"})
+        result = raylm.score("runs/reward", data="completions.jsonl", output="scores.jsonl")
         result.to_dataset().show(3)
     """
     from raylm.config.score import ScoreConfig
     from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_with_objects(ScoreConfig, config, overrides)
+    keywords = drop_defaults(
+        model=model,
+        data=data,
+        output=output,
+        max_rows=max_rows,
+        num_replicas=num_replicas,
+        overwrite=overwrite,
+        **settings,
+    )
+    loaded = load_with_objects(ScoreConfig, config, overrides, keywords)
     check_outlasts_job(loaded.config.output, "output")
     from raylm.inference.score import check_scoring, run_scoring
 
     loaded.check_without_rows(check_scoring)
-    settings = loaded.config
-    with copy_for_results(loaded, settings.output, max_rows=settings.max_rows, overwrite=settings.overwrite) as copied:
+    job = loaded.config
+    with copy_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as copied:
         return run_scoring(copied)
 
 
 @shows_log
-def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides: Overrides = ()) -> EvaluationResult:
+def evaluate(
+    config: Source | EvaluateConfig = None,
+    overrides: Overrides = (),
+    *,
+    model: Model = DEFAULT,
+    against: Model | None = DEFAULT,
+    data: Data = DEFAULT,
+    tasks: str | Sequence[str] = DEFAULT,
+    metrics: str | Sequence[str] = DEFAULT,
+    output: str | Path = DEFAULT,
+    system: str | None = DEFAULT,
+    max_tokens: int = DEFAULT,
+    max_rows: int | None = DEFAULT,
+    num_replicas: int = DEFAULT,
+    overwrite: bool = DEFAULT,
+    **settings: Any,
+) -> EvaluationResult:
     """Evaluates a model on tasks and datasets, and compares it with another model (docs/evaluation.md).
 
     If it's interrupted, call it again to resume. Existing results are reused.
 
     Args:
-        config: A YAML file, a mapping or an `EvaluateConfig`. `data` accepts objects, as in `train`.
-        overrides: Settings that override `config`, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `EvaluateConfig`.
+        overrides: More settings, as in `train`.
+        model: Hub ID, folder, URI, GGUF file, run, or a server's URL.
+        against: Model to compare with, such as the base model.
+        data: Test sets, as in `train`. Default for a run without `tasks`: its validation set.
+        tasks: Built-in tasks, YAML files, or `lm_eval:NAME`.
+        metrics: Such as `exact_match` or `chrf`. Default: accuracy for tasks, and the loss for data.
+        output: Folder for the results. Default: runs/evals.
+        system: System prompt for conversations that have none. Default: the one from training.
+        max_tokens: Maximum tokens per generated answer. Default: 256.
+        max_rows: Maximum rows per task or dataset.
+        num_replicas: Number of model copies, one per GPU. Default: 1.
+        overwrite: Replace results from other settings or input.
+        settings: Any other setting (docs/configuration.md#raylm-evaluate).
 
     Returns:
         Each task's metrics, the verdicts, and a table of all rows.
@@ -116,20 +222,34 @@ def evaluate(config: str | Path | Mapping[str, Any] | EvaluateConfig, overrides:
         ServingError: A server does not respond.
 
     Example:
-        result = raylm.evaluate({"model": "runs/mine", "against": "HuggingFaceTB/SmolLM2-135M-Instruct"})
+        result = raylm.evaluate("runs/mine", against="HuggingFaceTB/SmolLM2-135M-Instruct")
         print(result.results[0].verdict, result.rows_dataframe)
     """
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.sources.copies import copy_for_results
     from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_with_objects(EvaluateConfig, config, overrides)
+    keywords = drop_defaults(
+        model=model,
+        against=against,
+        data=data,
+        tasks=tasks,
+        metrics=metrics,
+        output=output,
+        system=system,
+        max_tokens=max_tokens,
+        max_rows=max_rows,
+        num_replicas=num_replicas,
+        overwrite=overwrite,
+        **settings,
+    )
+    loaded = load_with_objects(EvaluateConfig, config, overrides, keywords)
     check_outlasts_job(loaded.config.output, "output", is_default="output" not in loaded.config.model_fields_set)
     from raylm.evaluation.run import check_evaluation, run_evaluation
 
     loaded.check_without_rows(check_evaluation)
-    settings = loaded.config
-    with copy_for_results(loaded, f"{settings.output}/results", overwrite=settings.overwrite, is_shared=True) as copied:
+    job = loaded.config
+    with copy_for_results(loaded, f"{job.output}/results", overwrite=job.overwrite, is_shared=True) as copied:
         return run_evaluation(copied)
 
 
@@ -159,14 +279,32 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
 
 
 @shows_log
-def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overrides = ()) -> JudgeResult:
+def judge(
+    config: Source | JudgeConfig = None,
+    overrides: Overrides = (),
+    *,
+    old: str | Path = DEFAULT,
+    new: str | Path = DEFAULT,
+    model: str = DEFAULT,
+    url: str = DEFAULT,
+    criteria: str = DEFAULT,
+    output: str | Path = DEFAULT,
+    **settings: Any,
+) -> JudgeResult:
     """Compares two models' completions with an LLM judge (docs/evaluation.md).
 
     If it's interrupted, call it again to resume.
 
     Args:
         config: A YAML file, a mapping or a `JudgeConfig`.
-        overrides: Settings that override `config`, as in `train`.
+        overrides: More settings, as in `train`.
+        old: The old model's completions, from `generate`.
+        new: The new model's completions for the same data.
+        model: The judge's name at `url`.
+        url: An OpenAI-compatible endpoint. Default: OpenAI's.
+        criteria: What makes a completion better.
+        output: JSON Lines file. Default: verdicts.jsonl.
+        settings: Any other setting (docs/configuration.md#raylm-judge).
 
     Returns:
         Win, tie and loss counts, and the verdict.
@@ -176,12 +314,13 @@ def judge(config: str | Path | Mapping[str, Any] | JudgeConfig, overrides: Overr
         ServingError: The judge does not respond.
 
     Example:
-        print(raylm.judge({"old": "old.jsonl", "new": "new.jsonl", "model": "gpt-4.1-mini"}).verdict)
+        print(raylm.judge(old="old.jsonl", new="new.jsonl", model="gpt-4.1-mini").verdict)
     """
     from raylm.config.evaluation import JudgeConfig
     from raylm.config.load import load_config
 
-    resolved = load_config(JudgeConfig, config, overrides)
+    keywords = drop_defaults(old=old, new=new, model=model, url=url, criteria=criteria, output=output, **settings)
+    resolved = load_config(JudgeConfig, config, overrides, keywords)
     check_outlasts_job(resolved.output, "output", is_default="output" not in resolved.model_fields_set)
     from raylm.evaluation.judge import run_judge
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from raylm.sdk.keywords import DEFAULT, Model, Source, drop_defaults
 from raylm.utils.display import shows_log
 
 if TYPE_CHECKING:
@@ -21,14 +23,39 @@ if TYPE_CHECKING:
 
 @shows_log
 def serve(
-    model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()
+    config: Source | ServeConfig = None,
+    overrides: Overrides = (),
+    *,
+    model: Model = DEFAULT,
+    name: str | None = DEFAULT,
+    adapter: str | Path | None = DEFAULT,
+    host: str = DEFAULT,
+    port: int = DEFAULT,
+    api_key_file: str | Path | None = DEFAULT,
+    max_model_len: int | None = DEFAULT,
+    dtype: Literal["auto", "bfloat16", "float16", "float32"] = DEFAULT,
+    num_replicas: int | tuple[int, int] = DEFAULT,
+    speculation: str | Mapping[str, Any] | None = DEFAULT,
+    engine: Mapping[str, Any] = DEFAULT,
+    **settings: Any,
 ) -> AbstractContextManager[Endpoint]:
     """Serves a model with an OpenAI-compatible API inside a `with` block (docs/serving.md).
 
     Args:
-        model: A run directory, model folder or Hub ID. Or the whole configuration: a YAML file, a mapping or a
-            `ServeConfig`.
-        overrides: Server settings to override, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `ServeConfig`.
+        overrides: More settings, as in `train`.
+        model: Hub ID, folder, URI, GGUF file or run.
+        name: Model name for clients. Default: the folder's or run's name.
+        adapter: Folder of a LoRA adapter to serve with the model.
+        host: Address to listen on. Default: 127.0.0.1.
+        port: Port to listen on. Default: 8000.
+        api_key_file: File with the API key. Default: VLLM_API_KEY, if set.
+        max_model_len: Context length in tokens. Default: the model's, or as much as fits.
+        dtype: The engine's data type.
+        num_replicas: Number of engines, or `(min, max)` to autoscale.
+        speculation: Speculative decoding, such as `ngram` (docs/speculative-decoding.md).
+        engine: vLLM options, such as `{"tensor_parallel_size": 2}`.
+        settings: Any other setting (docs/configuration.md#raylm-serve).
 
     Returns:
         A context manager that yields the endpoint once it's ready.
@@ -41,25 +68,60 @@ def serve(
         ServingError: The server cannot start, for example because its port is in use.
 
     Example:
-        with raylm.serve("runs/mine", {"port": 8080}) as endpoint:
+        with raylm.serve("runs/mine", port=8080) as endpoint:
             client = openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="unused")
             print(client.models.list())
     """
-    from raylm.config.serving import load_serve_config
+    from raylm.config.load import load_config
+    from raylm.config.serving import ServeConfig
 
-    resolved = load_serve_config(model, overrides)
+    keywords = drop_defaults(
+        model=model,
+        name=name,
+        adapter=adapter,
+        host=host,
+        port=port,
+        api_key_file=api_key_file,
+        max_model_len=max_model_len,
+        dtype=dtype,
+        num_replicas=num_replicas,
+        speculation=speculation,
+        engine=engine,
+        **settings,
+    )
+    resolved = load_config(ServeConfig, config, overrides, keywords)
     from raylm.serving.server import run_server
 
     return run_server(resolved)
 
 
 @shows_log
-def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overrides = ()) -> Deployment:
+def deploy(
+    config: Source | ServeConfig = None,
+    overrides: Overrides = (),
+    *,
+    model: Model = DEFAULT,
+    app_name: str = DEFAULT,
+    cluster_address: str | None = DEFAULT,
+    host: str = DEFAULT,
+    port: int = DEFAULT,
+    api_key_file: str | Path | None = DEFAULT,
+    num_replicas: int | tuple[int, int] = DEFAULT,
+    **settings: Any,
+) -> Deployment:
     """Deploys a model to a running cluster and leaves it up. Upgrades an existing deployment without dropping requests.
 
     Args:
-        model: Same as `serve`.
-        overrides: Server settings to override, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `ServeConfig`.
+        overrides: More settings, as in `train`.
+        model: Hub ID, folder, URI, GGUF file or run.
+        app_name: The application to create or upgrade. Default: raylm.
+        cluster_address: Address of the running cluster, or `auto`.
+        host: Address to listen on. Default: 127.0.0.1.
+        port: Port to listen on. Default: 8000.
+        api_key_file: File with the API key. Default: VLLM_API_KEY, if set.
+        num_replicas: Number of engines, or `(min, max)` to autoscale.
+        settings: Any other setting (docs/configuration.md#raylm-serve).
 
     Returns:
         The application, once the new version is ready.
@@ -69,11 +131,22 @@ def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overr
         RaylmError: Same as `serve`. The previous version then keeps running.
 
     Example:
-        print(raylm.deploy("/shared/runs/mine", {"cluster_address": "auto"}).url)
+        print(raylm.deploy("/shared/runs/mine", cluster_address="auto").url)
     """
-    from raylm.config.serving import load_serve_config
+    from raylm.config.load import load_config
+    from raylm.config.serving import ServeConfig
 
-    resolved = load_serve_config(model, overrides)
+    keywords = drop_defaults(
+        model=model,
+        app_name=app_name,
+        cluster_address=cluster_address,
+        host=host,
+        port=port,
+        api_key_file=api_key_file,
+        num_replicas=num_replicas,
+        **settings,
+    )
+    resolved = load_config(ServeConfig, config, overrides, keywords)
     from raylm.serving.deploy import deploy_app
 
     return deploy_app(resolved)
@@ -81,13 +154,27 @@ def deploy(model: str | Path | Mapping[str, Any] | ServeConfig, overrides: Overr
 
 @shows_log
 def serve_ui(
-    folder: str | Path | Mapping[str, Any] | UiConfig = "runs", overrides: Overrides = ()
+    config: Source | UiConfig = None,
+    overrides: Overrides = (),
+    *,
+    folder: str | Path = DEFAULT,
+    host: str = DEFAULT,
+    port: int = DEFAULT,
+    models: str | Sequence[str] = DEFAULT,
+    read_only: bool = DEFAULT,
+    **settings: Any,
 ) -> AbstractContextManager[UiEndpoint]:
     """Runs the web UI and its API inside a `with` block (docs/ui.md).
 
     Args:
-        folder: The runs folder. Or the whole configuration: a YAML file, a mapping or a `UiConfig`.
-        overrides: Web UI settings to override, as in `train`.
+        config: The runs folder. Or settings: a YAML file, a mapping or a `UiConfig`.
+        overrides: More settings, as in `train`.
+        folder: The runs folder. Default: runs.
+        host: Address to listen on. Default: 127.0.0.1.
+        port: Port to listen on. Default: 8300.
+        models: The only models that users may train.
+        read_only: Don't allow uploads, or starting runs and servers.
+        settings: Any other setting (docs/configuration.md#raylm-ui).
 
     Returns:
         A context manager that yields the endpoint once it's ready. Training runs continue after it exits.
@@ -102,15 +189,17 @@ def serve_ui(
             client = openai.OpenAI(base_url=f"{page.url}/v1", api_key=page.token)
             print(client.fine_tuning.jobs.list())
     """
-    from raylm.config.ui import load_ui_config
+    from raylm.config.load import load_config
+    from raylm.config.ui import UiConfig
 
-    resolved = load_ui_config(folder, overrides)
+    keywords = drop_defaults(folder=folder, host=host, port=port, models=models, read_only=read_only, **settings)
+    resolved = load_config(UiConfig, config, overrides, keywords)
     from raylm.ui.server.run import run_ui
 
     return run_ui(resolved)
 
 
-def verify(url: str, model: str | Path, api_key: str | None = None) -> Verification:
+def verify(url: str, model: Model, api_key: str | None = None) -> Verification:
     """Checks that a server has the weights, tokenizer and chat template you trained (docs/serving.md).
 
     Args:
@@ -130,4 +219,4 @@ def verify(url: str, model: str | Path, api_key: str | None = None) -> Verificat
     from raylm.serving.verify import verify_server
     from raylm.utils.remote_path import parse_path
 
-    return verify_server(url, parse_path(model), api_key)
+    return verify_server(url, parse_path(os.fspath(model)), api_key)

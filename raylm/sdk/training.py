@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Source, drop_defaults
 from raylm.utils.cores import count_cores
 from raylm.utils.display import shows_log
 
@@ -27,24 +29,53 @@ if TYPE_CHECKING:
 
 @shows_log
 def train(
-    config: str | Path | Mapping[str, Any] | TrainConfig,
+    config: Source | TrainConfig = None,
     overrides: Overrides = (),
     *,
+    model: Model = DEFAULT,
+    data: Data = DEFAULT,
+    output: str | Path = DEFAULT,
+    method: Literal["lora", "qlora", "lisa", "full", "trainable_tokens"] = DEFAULT,
+    objective: str | Mapping[str, Any] = DEFAULT,
+    num_epochs: float | Auto | None = DEFAULT,
+    max_steps: int | None = DEFAULT,
+    learning_rate: float | Auto = DEFAULT,
+    global_batch_size: int | Auto = DEFAULT,
+    max_seq_len: int | Auto = DEFAULT,
+    system: str | None = DEFAULT,
+    eval_ratio: float | None = DEFAULT,
+    num_workers: int | tuple[int, int] = DEFAULT,
+    resume: bool | str | Path | None = DEFAULT,
     callbacks: Sequence[Callback] = (),
+    **settings: Any,
 ) -> TrainResult:
     """Fine-tunes a model with SFT, preference optimization, RLHF or distillation, depending on `objective.name`.
 
     Uses the current Ray connection or RAY_ADDRESS, and otherwise starts Ray locally. Workers always run as separate
-    processes. `data.train` and `data.eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
+    processes. `data` and `eval` also accept a `ray.data.Dataset`, a `datasets.Dataset`, a DataFrame, an
     Arrow table or a list of rows. The run saves a copy so that it can resume (docs/data.md#python-objects).
     A reward, loss, environment or agent can be the function or class itself. Pass it again to resume
     (docs/training.md#functions-as-python-objects).
 
     Args:
-        config: A YAML file, a mapping or a `TrainConfig`.
-        overrides: Settings that override `config`, by dotted key: a mapping, or `["key=value"]` as on the
-            command line.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `TrainConfig`.
+        overrides: More settings, for dotted keys: a mapping, or `["key=value"]` as on the command line.
+        model: Hub ID, folder, URI, GGUF file or run.
+        data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
+        output: The run's folder. Default: a new one in runs/, named after the model and data.
+        method: What to train. Default: `lora`.
+        objective: `sft` (the default), `dpo`, `kto`, `reward`, `grpo` and so on, or the whole section.
+        num_epochs: Passes over the data. Default: 1 to 5, depending on its size.
+        max_steps: Number of optimizer steps, instead of epochs.
+        learning_rate: Peak learning rate. Default: chosen for the method, objective and model.
+        global_batch_size: Examples per step, across all workers. Default: grows with the data.
+        max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
+        system: System prompt for conversations that have none. The export keeps it as its default.
+        eval_ratio: Fraction of the data to hold out for validation, such as 0.1.
+        num_workers: Number of workers, one per GPU. Default: 1.
+        resume: `auto` continues the run in `output` if there is one. Or a checkpoint's path.
         callbacks: Callbacks to add to `training.callbacks` (docs/training.md). Each worker gets a copy.
+        settings: Any other setting (docs/configuration.md#raylm-train).
 
     Returns:
         The run's metrics, its directory and the exported model's path.
@@ -59,14 +90,31 @@ def train(
         TrainingError: The run cannot continue, for example because the loss is not finite.
 
     Example:
-        result = raylm.train("run.yaml", {"data.train": frame, "training.max_steps": 100})
-        print(result.export_dir, result.metrics["train/loss"])
+        run = raylm.train(model="Qwen/Qwen3-0.6B", data=frame, method="lisa", num_epochs=2)
+        print(run.export_dir, run.metrics["train/loss"])
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.objects import load_with_objects
     from raylm.training.callbacks.load import add_callbacks
 
-    loaded = add_callbacks(load_with_objects(TrainConfig, config, overrides), callbacks)
+    keywords = drop_defaults(
+        model=model,
+        data=data,
+        output=output,
+        method=method,
+        objective=objective,
+        num_epochs=num_epochs,
+        max_steps=max_steps,
+        learning_rate=learning_rate,
+        global_batch_size=global_batch_size,
+        max_seq_len=max_seq_len,
+        system=system,
+        eval_ratio=eval_ratio,
+        num_workers=num_workers,
+        resume=resume,
+        **settings,
+    )
+    loaded = add_callbacks(load_with_objects(TrainConfig, config, overrides, keywords), callbacks)
     from raylm.training.run import run_training
 
     return run_training(loaded)
@@ -74,21 +122,33 @@ def train(
 
 @shows_log
 def plan(
-    config: str | Path | Mapping[str, Any] | TrainConfig,
+    config: Source | TrainConfig = None,
     overrides: Overrides = (),
     *,
+    model: Model = DEFAULT,
+    data: Data = DEFAULT,
+    method: Literal["lora", "qlora", "lisa", "full", "trainable_tokens"] = DEFAULT,
+    max_seq_len: int | Auto = DEFAULT,
+    num_workers: int | tuple[int, int] = DEFAULT,
     tokens_per_second: float | None = None,
     memory_gib: float | None = None,
+    **settings: Any,
 ) -> Plan:
     """Estimates the steps, tokens, FLOPs, time and memory of a training run, without starting it or reading weights.
 
     Runs the same checks as `train`, and accepts the same objects. The run directory may already have results.
 
     Args:
-        config: A YAML file, a mapping or a `TrainConfig`.
-        overrides: Settings that override `config`, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `TrainConfig`.
+        overrides: More settings, as in `train`.
+        model: Hub ID, folder, URI, GGUF file or run.
+        data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
+        method: What to train. Default: `lora`.
+        max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
+        num_workers: Number of workers, one per GPU. Default: 1.
         tokens_per_second: Measured throughput across all ranks. Without it, the duration is a range.
         memory_gib: Memory per rank in GiB. Default: this machine's.
+        settings: Any other setting (docs/configuration.md#raylm-train).
 
     Returns:
         The estimates.
@@ -97,14 +157,17 @@ def plan(
         RaylmError: One of `train`'s checks failed.
 
     Example:
-        plan = raylm.plan("run.yaml", memory_gib=24)
+        plan = raylm.plan("Qwen/Qwen3-8B", data="chats.jsonl", memory_gib=24)
         print(plan.steps, plan.fits)
     """
     from raylm.config.train import TrainConfig
     from raylm.data.sources.copies import copy_temporarily, count_needed_rows
     from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_with_objects(TrainConfig, config, overrides)
+    keywords = drop_defaults(
+        model=model, data=data, method=method, max_seq_len=max_seq_len, num_workers=num_workers, **settings
+    )
+    loaded = load_with_objects(TrainConfig, config, overrides, keywords)
     from raylm.training.checks.run import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
@@ -122,21 +185,40 @@ def plan(
 
 @shows_log
 def sweep(
-    config: str | Path | Mapping[str, Any] | SweepConfig | None = None,
+    config: Source | SweepConfig = None,
     overrides: Overrides = (),
     *,
-    resume: str | Path | None = None,
+    model: Model = DEFAULT,
+    data: Data = DEFAULT,
+    output: str | Path = DEFAULT,
+    base: str | Path | Mapping[str, Any] = DEFAULT,
+    space: Mapping[str, Any] = DEFAULT,
+    trials: int | None = DEFAULT,
+    metric: str | None = DEFAULT,
+    search: Any = DEFAULT,
+    scheduler: Any = DEFAULT,
+    resume: bool | Model | None = None,
     retry_failed: bool = False,
+    **settings: Any,
 ) -> SweepResult:
     """Searches for the best hyperparameters with Ray Tune, training one model per trial and keeping the best.
 
     Args:
-        config: A YAML file, a mapping or a `SweepConfig`. Datasets in `base` and `set` can be objects, as in `train`.
-            `space`, `search` and `scheduler` accept Ray Tune objects (docs/sweeps.md#using-ray-tune-objects).
-        overrides: Settings that override `config`. Training settings apply to all trials.
-            With `resume`, they may change the budget.
-        resume: Folder of a sweep to continue, instead of `config`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `SweepConfig`.
+        overrides: More settings, as in `train`. Training settings apply to all trials.
+        model: Hub ID, folder, URI, GGUF file or run.
+        data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
+        output: The sweep's folder. Default: runs/sweep.
+        base: Training settings that all trials share: a YAML file or a mapping.
+        space: Setting -> the values to try, also as Ray Tune distributions (docs/sweeps.md).
+        trials: Number of trials.
+        metric: Ranks the trials. Default: `eval/loss` with a validation set, otherwise `train/loss`.
+        search: `random` (the default), `grid`, `optuna`, or a Ray Tune searcher.
+        scheduler: `asha` or a Ray Tune scheduler, to stop unpromising trials early.
+        resume: `auto` continues the sweep in `output` if there is one. A sweep's folder continues it with its saved
+            settings, instead of `config`. Either way, the budget may change.
         retry_failed: With `resume`, also retries failed trials.
+        settings: Any other setting (docs/configuration.md#raylm-sweep).
 
     Returns:
         The best trial, and a table of all trials. A failed trial doesn't raise, but is counted in `states`.
@@ -147,40 +229,53 @@ def sweep(
         ClusterError: The cluster cannot be reached, or has no room for a trial.
 
     Example:
-        space = {"optimizer.learning_rate": {"loguniform": [1e-5, 1e-3]}}
-        result = raylm.sweep({"base": "run.yaml", "space": space, "budget.trials": 8})
+        space = {"learning_rate": {"loguniform": [1e-5, 1e-3]}}
+        result = raylm.sweep(base="run.yaml", space=space, trials=8)
         print(result.settings, result.trials_dataframe)
     """
-    from raylm.config.sweep import SweepConfig, qualify_overrides
+    from raylm.config.base import read_resume
+    from raylm.config.load import is_yaml_file
+    from raylm.config.sweep import SweepConfig
     from raylm.data.sources.objects import load_with_objects
     from raylm.errors import ConfigError
 
-    overrides = qualify_overrides(overrides)
-    if resume is not None:
-        from raylm.tuning.run import resume_sweep
-
-        if config is not None:
-            raise ConfigError(
-                "config", "can't be combined with resume, which uses the saved configuration.", "Use overrides instead."
-            )
-        return resume_sweep(resume, overrides, retry_failed=retry_failed)
-    if retry_failed:
+    keywords = drop_defaults(
+        model=model,
+        data=data,
+        output=output,
+        base=base,
+        space=space,
+        trials=trials,
+        metric=metric,
+        search=search,
+        scheduler=scheduler,
+        **settings,
+    )
+    resume = read_resume(resume)
+    if retry_failed and not resume:
         raise ConfigError(
             "retry_failed", "only applies when resuming a sweep.", "Set resume too, or remove retry_failed."
         )
-    if config is None:
-        raise ConfigError("sweep", "needs a configuration or a folder to resume.", "Set config or resume.")
-    loaded = load_with_objects(SweepConfig, config, overrides)
-    from raylm.tuning.run import copy_into_sweep, run_sweep
+    if isinstance(resume, str | os.PathLike) and resume != "auto":
+        if config is not None:
+            problem = "can't be combined with resume=DIR, which uses the saved configuration."
+            raise ConfigError("config", problem, "Remove it, or use resume=auto.")
+        from raylm.tuning.run import resume_sweep
 
-    source = str(config) if isinstance(config, str | Path) else ""
+        return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
+    loaded = load_with_objects(SweepConfig, config, overrides, keywords)
+    from raylm.tuning.run import copy_into_sweep, has_started, resume_same_sweep, run_sweep
+
+    if resume and has_started(loaded.config):
+        return resume_same_sweep(loaded.config, retry_failed=retry_failed)
+    source = os.fspath(config) if is_yaml_file(config) else ""
     with copy_into_sweep(loaded, source) as copied:
         return run_sweep(copied, source)
 
 
 @shows_log
 def export(
-    run_dir: str | Path, step: int | str | None = None, *, dtype: str | None = None, trust_remote_code: bool = False
+    run_dir: Model, step: int | str | None = None, *, dtype: str | None = None, trust_remote_code: bool = False
 ) -> ExportResult:
     """Exports a checkpoint as a model, replacing the run's previous export.
 
@@ -204,7 +299,7 @@ def export(
     from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 
-    with open_existing_run(run_dir) as run:
+    with open_existing_run(os.fspath(run_dir)) as run:
         # export_run checks this again, but importing it takes seconds, because it imports torch.
         check_run_format(run.store)
         find_checkpoint(run.checkpoints, "last" if step is None else step)
@@ -214,7 +309,7 @@ def export(
 
 
 def explain(
-    run_dir: str | Path,
+    run_dir: Model,
     *,
     step: int | None = None,
     row: str | None = None,
@@ -244,11 +339,11 @@ def explain(
     """
     from raylm.runs.reports.explain import explain_run
 
-    return explain_run(run_dir, step=step, row=row, count=count, trust_remote_code=trust_remote_code)
+    return explain_run(os.fspath(run_dir), step=step, row=row, count=count, trust_remote_code=trust_remote_code)
 
 
 @shows_log
-def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
+def replay(run_dir: Model, step: int, overrides: Overrides = (), *, trust_remote_code: bool = False) -> Replay:
     """Reruns a training step from the nearest earlier checkpoint and compares its metrics with the original.
 
     The run directory isn't modified.
@@ -270,7 +365,7 @@ def replay(run_dir: str | Path, step: int, overrides: Overrides = (), *, trust_r
     """
     from raylm.training.replay import replay as replay_step
 
-    return replay_step(run_dir, step, overrides, trust_remote_code=trust_remote_code)
+    return replay_step(os.fspath(run_dir), step, overrides, trust_remote_code=trust_remote_code)
 
 
 @shows_log
@@ -291,7 +386,7 @@ def connect(address: str | None = None, num_cpus: int | None = None) -> Abstract
     Example:
         with raylm.connect():
             result = raylm.train("run.yaml")
-            raylm.evaluate({"model": result.run_dir})
+            raylm.evaluate(result)
     """
 
     from raylm.utils.cluster import connect_to_ray

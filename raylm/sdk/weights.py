@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
 from raylm.utils.display import shows_log
 from raylm.utils.urls import to_local_path
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 @shows_log
 def merge_adapter(
-    adapter: str | Path, output: str | Path, *, base: str | Path | None = None, dtype: str = "auto"
+    adapter: str | Path, output: str | Path, *, base: Model | None = None, dtype: str = "auto"
 ) -> MergeResult:
     """Merges an adapter into its base model and writes the result to a folder.
 
@@ -48,9 +49,7 @@ def merge_adapter(
 
 
 @shows_log
-def quantize(
-    model: str | Path, output: str | Path, type: str = "int4", data: str | Path | None = None
-) -> QuantizeResult:
+def quantize(model: Model, output: str | Path, type: str = "int4", data: str | Path | None = None) -> QuantizeResult:
     """Quantizes a model for vLLM (docs/exports.md#quantization).
 
     The loss is measured on the run's validation set, or on `data` if there isn't one.
@@ -77,7 +76,7 @@ def quantize(
 
 
 @shows_log
-def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> GgufResult:
+def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResult:
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/exports.md).
 
     Args:
@@ -100,7 +99,7 @@ def export_gguf(model: str | Path, file: str | Path, type: str = "auto") -> Gguf
 
 
 @shows_log
-def push_to_hub(model: str | Path, repository: str) -> str:
+def push_to_hub(model: Model, repository: str) -> str:
     """Uploads a model to the Hugging Face Hub.
 
     A new repository is private. In an existing one, a new commit replaces the weights.
@@ -125,15 +124,31 @@ def push_to_hub(model: str | Path, repository: str) -> str:
 
 @shows_log
 def extend_vocabulary(
-    config: str | Path | Mapping[str, Any] | VocabularyConfig, overrides: Overrides = ()
+    config: Source | VocabularyConfig = None,
+    overrides: Overrides = (),
+    *,
+    model: Model = DEFAULT,
+    output: str | Path = DEFAULT,
+    tokens: str | Sequence[str] = DEFAULT,
+    special: str | Sequence[str] = DEFAULT,
+    corpus: Data = DEFAULT,
+    size: int | None = DEFAULT,
+    **settings: Any,
 ) -> VocabularyResult:
     """Adds tokens to a tokenizer and to its model, and writes both to a folder (docs/exports.md).
 
     The tokens are listed in the configuration, or learned from a corpus.
 
     Args:
-        config: A YAML file, a mapping or a `VocabularyConfig`. `corpus` accepts objects, as in `train`.
-        overrides: Settings that override `config`, as in `train`.
+        config: A model, as with `model`. Or settings: a YAML file, a mapping or a `VocabularyConfig`.
+        overrides: More settings, as in `train`.
+        model: Hub ID, folder, URI, GGUF file or run.
+        output: A new folder for the extended model.
+        tokens: Strings that become one token each.
+        special: Control tokens, such as `<|act|>`.
+        corpus: Datasets to learn tokens from, as in `train`.
+        size: Number of tokens to learn from `corpus`.
+        settings: Any other setting (docs/configuration.md#raylm-vocab-extend).
 
     Returns:
         The folder, and how many tokens were added.
@@ -142,13 +157,16 @@ def extend_vocabulary(
         RaylmError: The corpus or the model cannot be read, or `output` cannot be written.
 
     Example:
-        raylm.extend_vocabulary({"model": "openai-community/gpt2", "tokens": ["raylm"], "output": "extended"})
+        raylm.extend_vocabulary("openai-community/gpt2", tokens=["raylm"], output="extended")
     """
     from raylm.config.vocabulary import VocabularyConfig
     from raylm.data.sources.copies import copy_temporarily
     from raylm.data.sources.objects import load_with_objects
 
-    loaded = load_with_objects(VocabularyConfig, config, overrides)
+    keywords = drop_defaults(
+        model=model, output=output, tokens=tokens, special=special, corpus=corpus, size=size, **settings
+    )
+    loaded = load_with_objects(VocabularyConfig, config, overrides, keywords)
     from raylm.weights.vocabulary.extend import check_extension, run_extension
 
     loaded.check_without_rows(check_extension)

@@ -87,6 +87,6 @@ def _check_same_rows(data_object: DataObject, copy: Copy, earlier_path: str, run
         problem = f"differs in rows or row order from the resumed run's copy, {format_path(earlier_path)}."
         remedy = (
             "Pass the same rows, or the path of this copy. To train on different rows, start a new run without "
-            "training.resume, and set model.path to the earlier run's export."
+            "training.resume, and use the earlier run as the model."
         )
         raise CheckpointError(data_object.where, problem, remedy)

@@ -89,7 +89,7 @@ def replay(
 
 def _replay_run(run: RunDir, step: int, overrides: Overrides, trust_remote_code: bool, owns_process: bool) -> Replay:
     if not (run.path / CONFIG_FILE).is_file():
-        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/train.")
+        raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/mine.")
     check_run_format(run.store)
     before = _read_step(run.store, step)
     checkpoints = {read_meta(path).step: to_location(path) for path in list_checkpoints(run.checkpoints)}

@@ -136,7 +136,7 @@ def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
             "eval": tuple(map(_make_source_absolute, data.eval)),
             "template": _make_yaml_absolute(data.template),
         },
-        "model": {"path": _make_absolute(config.model.path)},
+        "model": {"path": _make_absolute(find_exported_model(config.model.path))},
         "training": {
             "callbacks": tuple(map(_make_absolute, config.training.callbacks)),
             "resume": resume if resume == "auto" else _make_location_absolute(resume),

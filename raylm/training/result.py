@@ -72,6 +72,10 @@ class TrainResult(ReadableResult):
     outcome: dict[str, str] = field(default_factory=dict)
     """How the `loss`, `margin` or `reward` changed up to the exported step, as text, and a `note` if it looks wrong."""
 
+    def __fspath__(self) -> str:
+        """Lets the result stand for its run, as in `raylm.chat(result, "Hello")`."""
+        return self.run_dir
+
     @property
     def metrics_dataframe(self) -> "pd.DataFrame":
         """The logged metrics, one row per step, read from the run directory. The columns are `step`, `time` (Unix time)

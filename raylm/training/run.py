@@ -8,6 +8,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.metrics import EventsWriter
+from raylm.runs.naming import claim_output
 from raylm.runs.progress import watch_run
 from raylm.runs.run_dir import open_run_dir
 from raylm.runs.storage import keep_history_stored
@@ -38,6 +39,11 @@ def run_training(
     owns_process: whether this is raylm's own process, not the user's program. A single CPU worker then runs right here.
     replay: the steps to repeat, for `raylm replay`.
     """
+    with claim_output(loaded.config) as config:
+        return _run(replace(loaded, config=config), owns_process=owns_process, replay=replay)
+
+
+def _run(loaded: LoadedConfig[TrainConfig], *, owns_process: bool, replay: ReplaySpan | None) -> TrainResult:
     # Resolve: save Python datasets with the run, and pin paths, files and Hub commits.
     start_time = time.time()
     loaded.check_without_rows(check_run)

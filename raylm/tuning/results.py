@@ -84,6 +84,10 @@ class SweepResult(ReadableResult):
         analysis.trials.sort(key=str)
         return ResultGrid(analysis)
 
+    def __fspath__(self) -> str:
+        """Lets the result stand for the sweep's best model, as in `raylm.chat(result, "Hello")`."""
+        return self.sweep_dir
+
     @property
     def trials_dataframe(self) -> "pd.DataFrame":
         """One row per trial, best first, read from results.csv (docs/sweeps.md)."""

@@ -48,7 +48,9 @@ def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
 
 def _merge_shared_settings(config: SweepConfig) -> dict[str, Any]:
     tree = config.model_dump(include={"base", "set"}, exclude_unset=True)  # as in the file, sections are mappings
-    base = tree["base"] if isinstance(tree["base"], dict) else {"base": tree["base"]}  # an override can name a file
+    base = tree.get("base", {})
+    if not isinstance(base, dict):  # an override can name a file
+        base = {"base": base}
     return flatten_overrides(base) | tree.get("set", {})
 
 

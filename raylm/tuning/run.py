@@ -21,7 +21,7 @@ from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
-from raylm.tuning.trial_configs import Samples, TrialConfigs
+from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.cluster import connect_to_ray, connect_when_needed, is_local
 from raylm.utils.files import write_atomically
@@ -120,24 +120,36 @@ def _check_unused(sweep_dir: Path) -> None:
         raise RunDirError(
             str(sweep_dir),
             "contains another sweep.",
-            f"Choose another output, or continue it with raylm sweep --resume {sweep_dir}.",
+            "Choose another output, or continue it with resume=auto.",
         )
 
 
-def resume_sweep(sweep_dir: str | Path, overrides: Overrides = (), *, retry_failed: bool = False) -> SweepResult:
+def has_started(config: SweepConfig) -> bool:
+    """Returns whether a sweep's `output` has trials to continue."""
+    folder = Path(config.output).expanduser()
+    return (folder / MARKER).is_file() and any(folder.glob("trials/*"))
+
+
+def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
+    """Resumes the sweep in `output`, which must have been started with these settings. Raises RaylmError."""
+    settings = config.model_dump(exclude_unset=True) | {"base": read_base(config), "set": config.set}
+    return resume_sweep(config.output, settings, retry_failed=retry_failed)
+
+
+def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
     """Resumes a sweep. Trials that already ended are skipped, and the rest continue from their latest checkpoints.
 
     overrides: new values of settings that may change, such as `budget.trials`.
     retry_failed: whether failed trials continue too.
     Raises RaylmError.
     """
-    folder = to_local_path(sweep_dir).resolve()
+    folder = to_local_path(os.fspath(sweep_dir)).resolve()
     file = folder / SWEEP_FILE
     if not file.is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Pass a sweep's directory.")
     trials = read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
     original = load_config(SweepConfig, file)
-    resumed = load_with_objects(SweepConfig, file, overrides).config  # an object differs from the path of its copy
+    resumed = load_with_objects(SweepConfig, file, *overrides).config  # an object differs from the path of its copy
     # The first start has added it to the base.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
         resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})

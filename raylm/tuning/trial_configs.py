@@ -46,14 +46,19 @@ Samples = list[tuple[Settings, ResolvedRun]]
 def inline_base(config: SweepConfig) -> SweepConfig:
     """Returns the configuration with the base file inlined, since it may change later, and one date pinned for all
     trials. Raises ConfigError."""
+    return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **read_base(config)}})
+
+
+def read_base(config: SweepConfig) -> dict[str, Any]:
+    """Returns the settings in a sweep's `base`. Raises ConfigError."""
     if isinstance(config.base, str):
-        base = read_scalars(read_yaml(Path(config.base)), {Any})
+        base: dict[str, Any] = read_scalars(read_yaml(Path(config.base)), {Any})
         where = config.base
     else:
         base = config.base
         where = "base"
     refuse_other_tool(base, where)
-    return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **base}})
+    return base
 
 
 class TrialConfigs:

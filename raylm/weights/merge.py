@@ -19,7 +19,7 @@ from raylm.models.export.probe import Probe, add_tokenizer_encodings, make_probe
 from raylm.models.export.read_back import TrainedModel, export_and_read_back, load_memory_mapped, warn_if_unreadable
 from raylm.models.export.save import check_output_folder, check_savable, resolve_export_dtype
 from raylm.models.export.shards import iterate_unique_tensors
-from raylm.models.folder import resolve_model_folder
+from raylm.models.folder import find_exported_model, resolve_model_folder
 from raylm.models.load import load_model_config
 from raylm.models.lora.files import check_not_merged
 from raylm.models.lora.load import compute_sample_logits, load_base_with_adapter, merge_and_verify, read_peft_config
@@ -66,7 +66,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     load_config(ExportConfig, {"dtype": dtype})
     adapter = fetch_adapter(os.fspath(location))
     peft_config = read_peft_config(adapter)
-    base = base or peft_config.base_model_name_or_path
+    base = find_exported_model(base) if base else peft_config.base_model_name_or_path
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")
     check_not_merged(os.fspath(location), base)

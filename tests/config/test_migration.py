@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raylm.config.load import check_key, find_field, load_config
+from raylm.config.load import check_key, load_config
 from raylm.config.migration import SETTING, TOOLS, get_page_path, read_advice_by_key, read_tool_table
+from raylm.config.names import find_field
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError

@@ -14,10 +14,11 @@ from pydantic import BaseModel, ValidationError
 from raylm.config.base import BaseConfig, collect_types, list_object_names
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig
-from raylm.config.load import dump_yaml, find_section_class, load_config
+from raylm.config.load import dump_yaml, load_config
+from raylm.config.names import find_section_class
 from raylm.config.reference import COMMAND_CONFIGS, iter_settings
 from raylm.config.rollout import RewardConfig, RolloutConfig
-from raylm.config.serving import load_serve_config
+from raylm.config.serving import ServeConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.data.sources.objects import load_with_objects
@@ -228,4 +229,4 @@ def test_paths_work_where_settings_are_read_before_their_validation(tmp_path: Pa
     assert config.data.train == DataConfig(train=rows).train
     with pytest.raises(ConfigError, match=r"unknown key data\.train\.0\.colour"):
         load_with_objects(TrainConfig, TRAIN, {"data.train": [{"path": Path("a.jsonl"), "colour": 2}]})
-    assert load_serve_config(tmp_path).model == str(tmp_path)
+    assert load_config(ServeConfig, tmp_path).model == str(tmp_path)

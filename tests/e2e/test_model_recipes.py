@@ -9,7 +9,7 @@ import pytest
 
 from raylm.cli import parse
 from raylm.config.load import load_config
-from raylm.config.serving import ServeConfig, load_serve_config
+from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.models.load import build_meta_model
@@ -63,7 +63,7 @@ def test_a_recipe_serves_its_result_on_the_gpu_that_trained_it(name: str, tmp_pa
     model = build_meta_model(ModelConfig(path=str(write_config(config.model.path, tmp_path))))
     lines = re.findall(r"^#   raylm (?!train)(.*)", text.replace("\\\n#", ""), re.MULTILINE)
     *exports, serve = [parse(shlex.split(line)) for line in lines]
-    server = load_serve_config(serve.model, serve.overrides)
+    server = load_config(ServeConfig, serve.model, serve.overrides)
     sizes = {key: weight.numel() for key, weight in model.named_parameters()}
     quantized_bytes = {}
     if serve.adapter:

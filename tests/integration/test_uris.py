@@ -14,7 +14,7 @@ from raylm.cli.entry import main
 from raylm.config.base import BaseConfig
 from raylm.config.load import load_config
 from raylm.config.reference import COMMAND_CONFIGS
-from raylm.config.serving import load_serve_config
+from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.generate import check_generation
 from raylm.serving.lora.store import AdapterStore
@@ -158,7 +158,9 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert f"path: {BASE}" in (stored / "config.yaml").read_text()
 
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "head"))
-    served = load_serve_config(f"{RUN}/", {"speculation": {"method": "draft_model", "model": BASE}, "num_cpus": 1})
+    served = load_config(
+        ServeConfig, f"{RUN}/", {"speculation": {"method": "draft_model", "model": BASE}, "num_cpus": 1}
+    )
     plan = plan_server(served)
     assert (plan.names, plan.models[0].args.model) == (["one"], f"{RUN}/export")
     assert str(tmp_path) not in plan.model_dump_json()

@@ -15,7 +15,8 @@ from safetensors.torch import load_file, save_file
 
 import raylm
 from raylm.config.base import BaseConfig, collect_types
-from raylm.config.load import find_section_class, load_config
+from raylm.config.load import load_config
+from raylm.config.names import find_section_class
 from raylm.config.reference import COMMAND_CONFIGS
 from raylm.config.serving import ServeConfig
 from raylm.config.train import TrainConfig

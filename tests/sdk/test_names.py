@@ -11,7 +11,7 @@ import pytest
 
 import raylm
 from raylm.config.base import BaseConfig
-from raylm.config.load import find_section_class
+from raylm.config.names import find_section_class
 from raylm.config.reference import COMMAND_CONFIGS
 from raylm.utils.display import ReadableResult
 

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from raylm.cli import main
-from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig, load_serve_config
+from raylm.config.load import load_config
+from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import build_app
 from raylm.serving.application import _make_model_deployment, build_application
@@ -79,7 +80,9 @@ def test_an_application_started_by_serve_keeps_its_key(url: str, served_model_di
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other") as refusal:
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
     assert list_deployments()[0].models == [["m"], ["other"]]
-    plan_deployment(load_serve_config(model, ["name=m", *shlex.split(str(refusal.value).rpartition("add: ")[2])]))
+    plan_deployment(
+        load_config(ServeConfig, model, ["name=m", *shlex.split(str(refusal.value).rpartition("add: ")[2])])
+    )
 
 
 @pytest.mark.slow
@@ -171,10 +174,10 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
         (plan_deployment, "app_name=support route_prefix=/a name=tools", "the model name lisa"),
     ):
         with pytest.raises(ServingError, match=message) as refusal:
-            plan(load_serve_config(model, words.split()))
+            plan(load_config(ServeConfig, model, words.split()))
         assert "delete" not in str(refusal.value).lower()
-    plan_endpoint(load_serve_config(model, ["route_prefix=/a/b"]))
-    upgrade = plan_deployment(load_serve_config(theirs, ["app_name=support", "route_prefix=/a", "num_cpus=1"]))
+    plan_endpoint(load_config(ServeConfig, model, ["route_prefix=/a/b"]))
+    upgrade = plan_deployment(load_config(ServeConfig, theirs, ["app_name=support", "route_prefix=/a", "num_cpus=1"]))
     with pytest.raises(ServingError, match=f"app_name: is missing. The cluster runs the {named}"):
         delete_deployment()
     assert main(["deploy", "--delete", "app_name="]) == 2

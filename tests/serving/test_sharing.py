@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from raylm.config.serving import load_serve_config
+from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig
 from raylm.errors import ConfigError
 from raylm.serving.sharing import hides_routes
 
@@ -22,9 +23,9 @@ from raylm.serving.sharing import hides_routes
     ],
 )
 def test_names_and_prefixes_that_would_break_routing_are_refused(key: str, valid: Any, invalid: Any) -> None:
-    load_serve_config({"model": "m", "route_prefix": "/a", key: valid})
+    load_config(ServeConfig, {"model": "m", "route_prefix": "/a", key: valid})
     with pytest.raises(ConfigError, match=key):
-        load_serve_config({"model": "m", "route_prefix": "/a", key: invalid})
+        load_config(ServeConfig, {"model": "m", "route_prefix": "/a", key: invalid})
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,8 @@ import ray
 import yaml
 from packaging.version import Version
 
-from raylm.config.serving import ServeConfig, load_serve_config
+from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
@@ -43,9 +44,9 @@ def folder(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 
 def config_of(command: str | dict[str, Any]) -> ServeConfig:
     if isinstance(command, dict):
-        return load_serve_config(command)
+        return load_config(ServeConfig, command)
     model, *overrides = shlex.split(command)
-    return load_serve_config(model, overrides)
+    return load_config(ServeConfig, model, overrides)
 
 
 def plan_of(command: str | dict[str, Any]) -> ServePlan:
@@ -124,7 +125,7 @@ def test_an_explicit_value_replaces_the_running_one() -> None:
 )
 def test_the_shipped_files_build_an_application(file: str, overrides: list[str], num_gpus: int) -> None:
     [application] = yaml.safe_load((Path(__file__).parents[2] / f"serve/{file}.yaml").read_text())["applications"]
-    config = load_serve_config(application["args"], ["model=a", "max_model_len=64", *overrides])
+    config = load_config(ServeConfig, application["args"], ["model=a", "max_model_len=64", *overrides])
     plan = plan_server(config, [Node({"CPU": 8, "GPU": 8})])
     assert plan.models[0].num_gpus == num_gpus
     build_application(plan)

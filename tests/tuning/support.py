@@ -6,7 +6,7 @@ from typing import Any
 
 from raylm.config.load import load_config
 from raylm.config.shared import ClusterConfig
-from raylm.config.sweep import SweepConfig, qualify_overrides
+from raylm.config.sweep import SweepConfig
 from raylm.runs.metrics import read_metrics
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.recorder import TrialRecorder
@@ -34,7 +34,7 @@ def make_trial_configs(folder: Path, **overrides: object) -> TrialConfigs:
 
 def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None) -> TrialConfigs:
     """Loads the `sweep` fixture, with overrides as `raylm.sweep` takes them."""
-    config = load_config(SweepConfig, sweep, qualify_overrides(overrides or {}))
+    config = load_config(SweepConfig, sweep, overrides or {})
     return TrialConfigs(config, Path(config.output))
 
 

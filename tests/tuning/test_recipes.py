@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raylm.config.load import load_config, to_yaml
-from raylm.config.sweep import SweepConfig, qualify_overrides
+from raylm.config.sweep import SweepConfig
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.resolve import resolve
 from raylm.tuning.datasets import SweepData
@@ -66,7 +66,7 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
     }
     (tmp_path / "run.yaml").write_text(to_yaml(base))
     overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json", "data.sample=0.8"]
-    config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", qualify_overrides(overrides))
+    config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", overrides)
     trial_configs = TrialConfigs(config, tmp_path / "sweep")
     trials = [trial_configs.build(0, point) for point in trial_configs.build_grid()]
     assert config.scheduler.name == "none"

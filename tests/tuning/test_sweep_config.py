@@ -7,7 +7,7 @@ import yaml
 
 from raylm.config.load import load_config
 from raylm.config.search_space import DimensionConfig
-from raylm.config.sweep import SweepConfig, qualify_overrides
+from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
@@ -49,7 +49,7 @@ def test_a_written_configuration_can_be_loaded_again() -> None:
 )
 def test_overrides_of_training_settings_apply_to_all_trials(overrides: Any) -> None:
     source = {**GOOD, "set": {"training": {"max_steps": 3, "num_epochs": 2}}}
-    config = load_config(SweepConfig, source, qualify_overrides(overrides))
+    config = load_config(SweepConfig, source, overrides)
     assert config.set == {"training.max_steps": 16, "training.num_epochs": 2}
     assert config.budget.trials == 2
 

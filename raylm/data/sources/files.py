@@ -103,7 +103,10 @@ def expand_path(path: str, suffixes: tuple[str, ...], setting: str, *, revision:
             problem = f"the folder contains no {kinds}"
         else:
             problem = "there is no such file or folder"
-        raise DataError(format_path(path), f"{problem}.", f"Check {setting}.")
+        remedy = f"Check {setting}."
+        if re.fullmatch(r"[\w-]+/[\w-]+(\.\d[\w.-]*)?", path) and not Path(path).parent.exists():
+            remedy += f" For a dataset on the Hugging Face Hub, write hf://{path}."
+        raise DataError(format_path(path), f"{problem}.", remedy)
     return listing
 
 

@@ -5,6 +5,7 @@ the path, and is validated before any row is read. Then the object is saved in a
 the placeholder. All later stages see only files. The cost is one copy of the rows on disk.
 """
 
+import os
 import re
 import tempfile
 from collections.abc import Callable, Mapping
@@ -14,7 +15,8 @@ from typing import Any, Generic
 
 from raylm.config.base import BaseConfig, map_texts
 from raylm.config.data import LAZY_TYPES, EvalSourceConfig, SourceConfig, find_object_type, is_data_object
-from raylm.config.load import ConfigT, Overrides, find_field, find_section_class, load_config
+from raylm.config.load import ConfigT, Overrides, load_config
+from raylm.config.names import find_field, find_section_class, qualify_name
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
@@ -87,16 +89,17 @@ class LoadedConfig(Generic[ConfigT]):
 
 
 def load_with_objects(
-    config_class: type[ConfigT], source: str | Path | Mapping[str, Any] | ConfigT, overrides: Overrides = ()
+    config_class: type[ConfigT],
+    source: str | os.PathLike[str] | Mapping[str, Any] | ConfigT | None,
+    *overrides: Overrides,
 ) -> LoadedConfig[ConfigT]:
     """Like `load_config`, but accepts Python objects as datasets. It doesn't read their rows or modify the arguments.
     Raises ConfigError."""
     finder = _ObjectFinder(config_class)
     if isinstance(source, Mapping):
         source = finder.replace_objects(source)
-    if isinstance(overrides, Mapping):
-        overrides = finder.replace_objects(overrides)
-    config = load_config(config_class, source, overrides)
+    layers = [finder.replace_objects(layer) if isinstance(layer, Mapping) else layer for layer in overrides]
+    config = load_config(config_class, source, *layers)
     # An override may have replaced an object of the configuration.
     objects = tuple(item for item in finder.objects.values() if item.placeholder in repr(config))
     return LoadedConfig(config, objects)
@@ -114,8 +117,8 @@ class _ObjectFinder:
         """Returns nested or dotted settings with placeholders for their objects."""
         replaced = dict(settings)
         for name, value in settings.items():
-            key = f"{prefix}{name}"
-            if re.match(r"space\.data\.(train|eval)\b", key) and _contains_object(value):
+            key = self._qualify(f"{prefix}{name}", value)
+            if re.match(r"space\.(data\.)?(data$|train|eval)\b", key) and _contains_object(value):
                 remedy = "Pass one object in `base` or `set`, or write the datasets to files and list their paths."
                 raise ConfigError(key, "a search space cannot use Python objects as datasets.", remedy)
             if source_class := self._find_source_class(key):
@@ -123,6 +126,12 @@ class _ObjectFinder:
             elif isinstance(value, Mapping):
                 replaced[name] = self.replace_objects(value, f"{key}.")
         return replaced
+
+    def _qualify(self, name: str, value: object) -> str:
+        section, _, training_name = name.partition(".")
+        if self._config_class is SweepConfig and section in ("base", "set") and training_name:
+            return f"{section}.{qualify_name(TrainConfig, training_name, value)}"
+        return qualify_name(self._config_class, name, value)
 
     def _find_source_class(self, key: str) -> type[SourceConfig] | None:
         """Returns the class of the datasets of a setting, or None if it is another setting."""

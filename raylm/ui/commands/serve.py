@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 from pydantic import JsonValue
 
-from raylm.config.serving import ServeConfig, load_serve_config
+from raylm.config.load import load_config
+from raylm.config.serving import ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.errors import ModelError, RaylmError
 from raylm.models.folder import derive_model_name, has_score_head, is_adapter, read_json
@@ -100,7 +101,9 @@ def configure_server(spec: CommandSpec, models: _Settings) -> ServeConfig:
         address = {"cluster_address": spec.cluster_address, "app_name": name, "route_prefix": f"/{name}"}
     else:
         address = {"port": find_free_ports(1)[0], "proxy": "python"}
-    return load_serve_config(models | address, {"start_timeout_s": _START_TIMEOUT_S, "graceful_shutdown_timeout_s": 0})
+    return load_config(
+        ServeConfig, models | address, {"start_timeout_s": _START_TIMEOUT_S, "graceful_shutdown_timeout_s": 0}
+    )
 
 
 def _share_resources(resources: ChatResources, weight_bytes: int) -> _Settings | None:

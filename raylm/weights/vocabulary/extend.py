@@ -13,7 +13,7 @@ from raylm.models.download import fetch_model
 from raylm.models.export.base_files import report_differences
 from raylm.models.export.save import check_output_folder
 from raylm.models.export.shards import iterate_unique_tensors, write_model
-from raylm.models.folder import resolve_model_folder, write_model_folder
+from raylm.models.folder import find_exported_model, resolve_model_folder, write_model_folder
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import copy_processor
@@ -52,8 +52,13 @@ def check_extension(config: VocabularyConfig) -> int:
     """Checks the output, the files and the model. Returns the vocabulary size of its embedding. Raises RaylmError."""
     check_output_folder(Path(config.output).expanduser())
     list_files(config.corpus, "the corpus setting", for_training=False)
-    check_conversion(config.base_model_config)
-    return read_vocab_size(config.base_model_config)
+    model = _use_export(config).base_model_config
+    check_conversion(model)
+    return read_vocab_size(model)
+
+
+def _use_export(config: VocabularyConfig) -> VocabularyConfig:
+    return config.model_copy(update={"model": find_exported_model(config.model)})
 
 
 def run_extension(config: VocabularyConfig) -> VocabularyResult:
@@ -63,6 +68,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     """
     output = Path(config.output).expanduser()
     old_vocab_size = check_extension(config)
+    config = _use_export(config)
     folder = fetch_model(resolve_model_folder(config.model, config.revision), weights=False)
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:

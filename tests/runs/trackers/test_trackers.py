@@ -257,7 +257,12 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
     with pytest.raises(ConfigError, match=r"sqlalchemy is not installed\. .*\[tracking\]"):
         check_trackers(section("metrics.report_to=[mlflow]"))
     check_trackers(section("metrics.report_to=[mlflow]", "metrics.mlflow.tracking_uri=https://tracking.example"))
-    settings = {"model.path": "m", "data.train": "d", "run.output": str(tmp_path / "run"), "metrics.report_to": ["wandb"]}
+    settings = {
+        "model.path": "m",
+        "data.train": "d",
+        "run.output": str(tmp_path / "run"),
+        "metrics.report_to": ["wandb"],
+    }
     with pytest.raises(ConfigError, match="wandb is not installed"):
         raylm.train(settings)
     assert not (tmp_path / "run").exists()

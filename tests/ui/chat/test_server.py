@@ -11,7 +11,8 @@ from fastapi import FastAPI
 from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse
 from fastapi.testclient import TestClient
 
-from raylm.config.ui import UiConfig, load_ui_config
+from raylm.config.load import load_config
+from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
 from raylm.ui.app import create_app
 from tests.ports import free_port
@@ -105,4 +106,4 @@ def test_a_disconnect_aborts_the_request(app: FastAPI, first: ScriptedServer) ->
 )
 def test_wrong_settings_are_refused_at_the_start(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(RaylmError, match=message):
-        create_app(load_ui_config(settings))
+        create_app(load_config(UiConfig, settings))

@@ -20,7 +20,8 @@ from fastapi.responses import StreamingResponse
 
 import raylm
 from raylm.cli import main
-from raylm.config.ui import UiConfig, load_ui_config
+from raylm.config.load import load_config
+from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, ServingError
 from raylm.ui.app import create_app
 from raylm.ui.server import run
@@ -53,9 +54,9 @@ def connect(url: str, token: str) -> httpx.Client:
     ],
 )
 def test_invalid_settings_are_refused(key: str, valid: str, invalid: str) -> None:
-    load_ui_config({key: valid})
+    load_config(UiConfig, {key: valid})
     with pytest.raises(ConfigError, match=key) as caught:
-        load_ui_config({key: invalid})
+        load_config(UiConfig, {key: invalid})
     assert "secret" not in str(caught.value)
 
 
